@@ -57,9 +57,6 @@ class Header(NamedTuple):
             raise make_format_error()
         return Header(nbytes, nonce)
 
-    def pack(self) -> bytes:
-        return _HEADER.pack(HEAD_MAGIC, *self)
-
     def count_blocks(self, block_bytes: int) -> int:
         return count_blocks(self.nbytes, block_bytes)
 

@@ -292,10 +292,6 @@ class Cluster:
         """Return whether a stall of the router explains the failure of a call that began at ``started``."""
         return may_be_lag(error) and self.running.has_just_stalled(started)
 
-    def report_failure(self, pair: Pair, error: KvferryError, model: str = "") -> None:
-        """Stop routing to the instance, pair or model that caused a failure on ``pair``."""
-        self.evidence.report_failure(pair, error, model)
-
     def set_link_health(self, health: LinkHealth) -> None:
         """Make degraded paths more costly for placement."""
         self.scheduler.network.health = health

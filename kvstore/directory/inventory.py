@@ -10,7 +10,6 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, xor_keys
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.reported import ReportedKeys
-from kvferry.kvstore.pool.journal import Changes, Stored
 from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.types import NodeAddress
 
@@ -31,13 +30,11 @@ class Inventory:
         is_sparse: The value of :attr:`InventoryReport.is_sparse`.
 
     Attributes:
-        position: The position of the next entry to read in the pool's log of stored and removed blocks.
         marker: A key without a block that the node wants in the directory, or None. It is reported ahead of the others, and
             alone, so that a full directory cannot refuse its withdrawal.
     """
 
     def __init__(self, address: NodeAddress, reported: ReportedKeys | None = None, *, is_sparse: bool = False) -> None:
-        self.position = -1
         self.marker: BlockKey | None = None
         self._reported_marker: BlockKey | None = None
         self._address = address
@@ -48,15 +45,6 @@ class Inventory:
         self._unreported = create_key_map()
         self._removed = create_key_map()  # The keys that the directory knows, but that the node no longer stores.
         self._resync = True
-
-    def follow(self, changes: Changes) -> None:
-        """Queue the keys that the pool has stored and removed for the next reports to the directory. O(events)."""
-        self.position = changes.position
-        if changes.is_snapshot:
-            for key in (*self._reported.unmarked, *self._unreported):
-                self.update(key, is_stored=False)
-        for event in changes.events:
-            self.update(event.key, is_stored=isinstance(event, Stored))
 
     def update(self, key: BlockKey, *, is_stored: bool) -> None:
         """Record whether the node now stores a block, and queue a report of that unless the directory already knows it."""
@@ -95,21 +83,6 @@ class Inventory:
         removed = self._removed.list_oldest(_MAX_KEYS)
         stored = self._unreported.list_oldest(_MAX_KEYS - len(removed))
         return InventoryReport(self._address, tuple(stored), tuple(removed), self._resync, self._is_sparse)
-
-    def answered(self, report: InventoryReport, digest: InventoryDigest) -> bool:
-        """Record that the directory applied ``report``, and return whether its ``digest`` of the node's keys matches ours.
-
-        After a mismatch, all keys are queued to be reported again, which takes O(keys).
-        """
-        if self.confirm(report, digest):
-            return True
-        for key in self._reported.unmarked:
-            if key not in self._removed:
-                self._unreported.put(key)
-        self._reported.clear()
-        self._removed = create_key_map()
-        self._xor = 0
-        return False
 
     def confirm(self, report: InventoryReport, digest: InventoryDigest) -> bool:
         """Record that the directory applied ``report``, and return whether its ``digest`` of the node's keys matches ours.

@@ -193,11 +193,8 @@ def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, f
     return InventoryDigest(blocks, xor), used, any(full for *_, full in answers)
 
 
-def lookup(keys: Sequence[BlockKey], *, one_server: bool, is_chain: bool = True) -> tuple[list[Script], list[list[int]]]:  # noqa: ARG001
-    """Return the scripts that look up ``keys``, and for each script the indices of the keys that it covers.
-
-    ``is_chain`` has no effect, because a sparse inventory leaves gaps in a chain.
-    """
+def lookup(keys: Sequence[BlockKey], *, one_server: bool) -> tuple[list[Script], list[list[int]]]:
+    """Return the scripts that look up ``keys``, and for each script the indices of the keys that it covers."""
     buckets: dict[int, list[bytes]] = defaultdict(list)
     positions: dict[int, list[int]] = defaultdict(list)
     for position, key in enumerate(keys):

@@ -93,10 +93,6 @@ class Backlog:
             blocks.append(self._offered.setdefault(key, Stored(key, BlockKey(parent) if parent else None)))
         return tuple(blocks)
 
-    def unchanged(self, block: Stored) -> bool:
-        """Return whether a block has stayed in the pool since it was handed to the disk writer, so that its copy is valid."""
-        return (self._offered.get(block.key) or self._urgent.get(block.key)) is block
-
     def done(self, block: Stored) -> None:
         """Remove a block from the queue, after the disk writer has written it or decided not to."""
         self._waiting.pop(block.key)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Sequence
-from itertools import takewhile
 from pathlib import Path
 
 from kvferry.keys import BlockKey, Fingerprint
@@ -47,10 +46,6 @@ class InactiveFormat:
 
     def __contains__(self, key: object) -> bool:
         return isinstance(key, bytes) and self._find(BlockKey(key)) is not None
-
-    def count(self, keys: Sequence[BlockKey]) -> int:
-        """Return the length of the longest prefix of ``keys`` whose blocks were on disk when this object read the index files."""
-        return sum(1 for _ in takewhile(self._find, keys))
 
     def read(self, memory: Bytes, keys: Sequence[BlockKey]) -> int:
         """Read blocks into consecutive slots of the page-aligned ``memory``, and return how many leading ones are intact.

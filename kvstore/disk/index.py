@@ -7,7 +7,7 @@ blocks for each new one. All state is in flat arrays that take 92 bytes per slot
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from itertools import islice
 from types import MappingProxyType
@@ -304,9 +304,9 @@ class DiskIndex:
             self._victims.add_leaf(slot, self._get_tenant(slot))
         self._free.add_all(slots[~np.isin(slots, list(self._locked))])
 
-    def forget_from(self, keys: Iterable[BlockKey], kept: Container[BlockKey] = ()) -> list[Record]:
-        """Free the slots of ``keys`` and all their descendants except ``kept``, and return the removed records."""
-        return [record for key in list(self.walk(keys)) if key not in kept and (record := self.forget(key))]
+    def forget_from(self, keys: Iterable[BlockKey]) -> list[Record]:
+        """Free the slots of ``keys`` and all their descendants, and return the removed records."""
+        return [record for key in list(self.walk(keys)) if (record := self.forget(key))]
 
     def walk(self, keys: Iterable[BlockKey]) -> Iterator[BlockKey]:
         """Yield ``keys`` and their descendants on disk, each once and after its parent. The index may change meanwhile."""

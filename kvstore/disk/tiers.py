@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from kvferry.keys import BlockKey
@@ -67,24 +66,17 @@ class Tiers:
     def has_disk_changes(self) -> bool:
         return self._position != self.disk.journal.position
 
-    def changes(self, position: int) -> Changes:
-        """Return which blocks were stored or removed, in memory or on disk, since ``position`` in the pool's change log.
+    def read_changes(self, position: int, max_events: int) -> Changes:
+        """Return the blocks stored in and removed from memory and disk since ``position``, about ``max_events`` per tier.
 
         An event may repeat, but it always reflects the block's current state.
 
         All blocks on disk are reported again if the caller has missed log entries, or if its set of reported keys was cleared.
         That report is spread over several calls, so that a large disk does not stall the event loop.
         """
-        return self._merge(self.pool.changes, position, sys.maxsize)
-
-    def read_changes(self, position: int, max_events: int) -> Changes:
-        """Return the blocks stored in and removed from memory and disk since ``position``, about ``max_events`` per tier."""
-        return self._merge(lambda start: self.pool.read_changes(start, max_events), position, max_events)
-
-    def _merge(self, read_pool: Callable[[int], Changes], position: int, max_events: int) -> Changes:
         disk = self.disk
         written = disk.journal.since(self._position, max_events)
-        changes = read_pool(position if written is not None else -1)
+        changes = self.pool.read_changes(position if written is not None else -1, max_events)
         if written is None or changes.is_snapshot:
             written = Changes(disk.journal.position, ())
             self._listing = list_by_value(disk, _MAX_LISTED)

@@ -12,7 +12,7 @@ from itertools import compress, repeat
 from operator import is_
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.pool.journal import Changes, Removal, Removed
+from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.stored import LookupPart, MissReason
 
@@ -47,10 +47,6 @@ class Misses:
             cause = _CAUSE.pack(_REASONS.index(reason), 0, now) + detail.encode(errors="replace")
         self._causes.append_all(listed, [cause] * len(listed))
         self._causes.trim(self._max_keys)
-
-    def follow(self, changes: Changes, now: float) -> None:
-        """Remember why each block in ``changes`` was evicted, to explain later misses. Forget blocks that were stored again."""
-        self.apply({event.key: event.why if isinstance(event, Removed) else None for event in changes.events}, now)
 
     def apply(self, latest: Mapping[BlockKey, BlockKey | Removal | None], now: float) -> None:
         """Remember why blocks were evicted, to explain later cache misses, and forget that for blocks that were stored again.

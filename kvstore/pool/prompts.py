@@ -1,32 +1,25 @@
 """Lists, pins and evicts cached prefixes for the ``kvferry blocks`` command.
 
 An operator identifies a prefix by its last block key in hex (``digits``), which may be abbreviated like a Git commit hash.
-Looking up a complete key in a ``BlockPool`` is O(prefix length). Resolving an abbreviated key, or working on a copy of the pool's
-block metadata, scans all stored blocks.
+Looking up a complete key in a ``BlockPool`` is O(prefix length). Resolving an abbreviated key scans all stored blocks.
 """
 
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from dataclasses import fields
-from operator import attrgetter
-from typing import TypeVar
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.errors import ConfigError, InvalidRequestError
 from kvferry.keys import NO_NAMESPACE, BlockKey
 from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.holds import Block
-from kvferry.kvstore.pool import BlockPool, chains
-from kvferry.stored import StoredPrompt, StoredPrompts
+from kvferry.kvstore.pool import BlockPool
+from kvferry.stored import StoredPrompt
 from kvferry.types import BlockState, Pin
 
 Entry = Block | Record
 """A block in memory, or the record of a block that is only on disk."""
-
-E = TypeVar("E", Block, Entry)
 
 
 def ages(pool: BlockPool, keys: Sequence[BlockKey], now: float) -> tuple[float | None, ...]:
@@ -59,16 +52,6 @@ def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
     return len(keys_up_to(pool, key)) if was_pinned and pool.stored()[key].pin else num_unpinned
 
 
-def evict_prompt(pool: BlockPool, digits: str) -> int:
-    """Evict a cached prompt's blocks, except those that it shares with other prompts, and return the number evicted.
-
-    ``digits`` selects the prompt by the leading hex digits of its last block's key. Raises InvalidRequestError if several keys
-    match, and ConfigError if the prompt has a hard pin, which forbids eviction.
-    """
-    first = evictable(pool.stored(), digits, lambda key: len(list_extensions(pool, key)))
-    return 0 if first is None else pool.evict((first,))
-
-
 def list_extensions(pool: BlockPool, key: BlockKey) -> list[BlockKey]:
     """Return the keys of the blocks in memory that extend the prefix ending at ``key`` by one block of tokens.
 
@@ -77,14 +60,12 @@ def list_extensions(pool: BlockPool, key: BlockKey) -> list[BlockKey]:
     return [child for block in list(pool.tree.get_children(key)) if (child := block.key) and not is_tail(child)]
 
 
-def evictable(
-    stored: Mapping[BlockKey, Entry], digits: str, count_branches: Callable[[BlockKey], int] | None = None
-) -> BlockKey | None:
+def evictable(stored: Mapping[BlockKey, Entry], digits: str, count_branches: Callable[[BlockKey], int]) -> BlockKey | None:
     """Return the first key of the part of a cached prefix that no other prefix shares, so that it can be evicted.
 
     Args:
         digits: The leading hex digits of the prefix's last block key. If no key matches, the result is None.
-        count_branches: Returns a block's number of children in the prefix tree, which saves a scan of all blocks.
+        count_branches: Returns a block's number of children in the prefix tree.
 
     Raises:
         InvalidRequestError: Several keys match.
@@ -95,16 +76,10 @@ def evictable(
     if isinstance(end := stored[key], Block) and end.pin is Pin.HARD:
         why = "the prefix is pinned with --hard, or is part of a longer one that is"
         raise ConfigError("no blocks were evicted", why=why, hint="Run `kvferry blocks unpin` first.")
-    return stem(stored, key, lambda _: True) if count_branches is None else _find_stem(stored, key, count_branches)
-
-
-def keys_of(pool: BlockPool, digits: str) -> tuple[BlockKey, ...]:
-    """Return the block keys of a cached prefix, or an empty tuple if any of its blocks is missing.
-
-    ``digits`` are the leading hex digits of the prefix's last block key. Raises InvalidRequestError if they match several keys.
-    """
-    key = named(pool.stored(), digits)
-    return () if key is None else keys_up_to(pool, key)
+    passed = {key}  # Track the visited keys, because an engine may have supplied keys that form a cycle.
+    while (parent := stored[key].parent) and parent in stored and parent not in passed and count_branches(parent) <= 1:
+        passed.add(key := parent)
+    return key
 
 
 def keys_up_to(pool: BlockPool, last: BlockKey) -> tuple[BlockKey, ...]:
@@ -112,29 +87,6 @@ def keys_up_to(pool: BlockPool, last: BlockKey) -> tuple[BlockKey, ...]:
     links = list(pool.tree.list_links((last,)))
     is_whole = links and links[0][1] is None
     return tuple(key for key, _ in links) if is_whole else ()
-
-
-def copied(pool: BlockPool) -> dict[BlockKey, Block]:
-    """Return a snapshot of the stored blocks' metadata that stays valid while the pool changes."""
-    get_fields = attrgetter(*(field.name for field in fields(Block)))
-    return {key: Block(*get_fields(block)) for key, block in pool.stored().items()}
-
-
-def list_prompts(stored: Mapping[BlockKey, Entry], digits: str, most: int, now: float) -> StoredPrompts:
-    """List the cached prefixes that contain a block whose key starts with the hexadecimal ``digits``.
-
-    ``most`` limits their number. Prefixes in memory come first, most recently used first. Those whose last block is only on disk
-    follow, most recently written first.
-    """
-    depths: dict[BlockKey, int] = {}
-    wanted: set[BlockKey] = set()
-    for key, block in chains.find_with_ancestors(stored, stored, whole=True).items():
-        depths[key] = depths[block.parent] + 1 if block.parent is not None else 1
-        if block.parent in wanted or key.hex().startswith(digits):
-            wanted.add(key)
-    parents = {stored[key].parent for key in depths}
-    ends = sorted(wanted - parents, key=lambda key: rank_by_recency(stored[key]))
-    return StoredPrompts(tuple(describe_prefix(key, stored[key], depths[key], now) for key in ends[:most]), len(ends))
 
 
 def rank_by_recency(end: Entry) -> tuple[int, float]:
@@ -167,23 +119,3 @@ def named(stored: Collection[BlockKey], digits: str) -> BlockKey | None:
             f"{len(found)} stored blocks have keys that start with {digits!r}", hint="Give more digits of the key.", field="key"
         )
     return found[0] if found else None
-
-
-def stem(stored: Mapping[BlockKey, E], key: BlockKey, counts: Callable[[E], bool], ends: Container[BlockKey] = ()) -> BlockKey:
-    """Find where a stored prefix branches off from all others, and return the key of its first unshared block.
-
-    Args:
-        stored: The stored blocks, by key.
-        key: The key of the prefix's last block.
-        counts: Returns whether to consider a block when looking for branches.
-        ends: The last keys of other prefixes. These blocks are shared even if nothing branches off there.
-    """
-    num_children = Counter(block.parent for block in stored.values() if counts(block))
-    return _find_stem(stored, key, lambda parent: 2 if parent in ends else num_children[parent])
-
-
-def _find_stem(stored: Mapping[BlockKey, Entry], key: BlockKey, count_branches: Callable[[BlockKey], int]) -> BlockKey:
-    passed = {key}  # Track the visited keys, because an engine may have supplied keys that form a cycle.
-    while (parent := stored[key].parent) and parent in stored and parent not in passed and count_branches(parent) <= 1:
-        passed.add(key := parent)
-    return key

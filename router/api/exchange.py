@@ -13,7 +13,6 @@ from typing import Any, cast
 
 from aiohttp import HttpVersion11, WSCloseCode, web
 from aiohttp.http import StreamWriter
-from prometheus_client import Counter, Histogram
 from pydantic_core import to_json
 
 from kvferry.clock import Clock
@@ -125,17 +124,6 @@ class Admission:
         gate.controller.max_bytes = config.max_inflight_bytes
         metrics.gauge("requests_running").set_function(lambda: len(self.running))
         metrics.gauge("inflight_bytes").set_function(lambda: self.num_inflight_bytes)
-
-    @property
-    def token_counters(self) -> tuple[Counter, Counter]:
-        return self.accounting.token_counters
-
-    @property
-    def stage_counters(self) -> dict[TtftStage, Counter]:
-        return self.accounting.stage_counters
-
-    def get_request_metrics(self, endpoint: str, outcome: str) -> tuple[Counter, Histogram]:
-        return self.accounting.get_request_metrics(endpoint, outcome)
 
     async def serve(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
         if not tracing.is_enabled():

@@ -62,7 +62,6 @@ class Batch:
         waiting_adapters: Those that had only waiting requests in its last report.
         waiting_attempts: The IDs of the requests that its last report named as waiting.
         num_reported: The sequences in its last report. ``num_running`` ran, and ``num_waiting`` waited while it lacked room.
-        reported_at: When that report came.
     """
 
     num_slots: float = math.inf
@@ -82,7 +81,6 @@ class Batch:
     waiting_adapters: Collection[str] = ()
     report_due_at: float = math.inf
     waiting_attempts: Collection[str] = ()
-    reported_at: float = -math.inf
 
     def update(self, report: BatchReport, now: float) -> None:
         """Apply a report of the engine.
@@ -90,7 +88,6 @@ class Batch:
         How many requests fit into the cache depends on their lengths, so a measured limit fades unless a queue confirms it:
         it grows by one request, then by two and so on, until it has doubled.
         """
-        self.reported_at = now
         if report.has_worked:
             self.worked_at = now
             self.expect_nothing()

@@ -45,7 +45,7 @@ from kvferry.transfer.protocol.sockets import (
     send_with_descriptors,
     set_options,
 )
-from kvferry.transfer.protocol.steps import Steps, Wait, run_blocking, wait_for_frame
+from kvferry.transfer.protocol.steps import Steps, Wait, wait_for_frame
 from kvferry.transfer.protocol.wire import MAX_REGIONS, Hello, Identity, RailInfo, Refuse, StartTls, Welcome, encode, is_prober
 from kvferry.transfer.receive.surveys import serve_survey
 from kvferry.transfer.regions import Memory, Regions, peer_memories
@@ -261,10 +261,6 @@ class InboundHandshake:
         # The local address, KV layout and model fingerprint to send to a peer whose handshake is rejected. Under mTLS, this is
         # None until the peer has authenticated.
         self._disclosed = None if self._credentials else ours
-
-    def run(self) -> None:
-        """Perform the handshake, then attach the connection to a link or reject it."""
-        run_blocking(self.run_in_steps())
 
     def run_in_steps(self) -> Steps[None]:
         """Perform the handshake as a generator that yields before each read, so that waiting needs no thread."""

@@ -134,12 +134,12 @@ class Hold:
         self.blocks = reserved.blocks
         return reserved.cached_blocks
 
-    async def seal(self, first: int = 0, end: int | None = None) -> None:
-        """Atomically publish ``self.blocks[first:end]`` to readers, once the caller has written them.
+    async def seal(self) -> None:
+        """Atomically publish the blocks to readers, once the caller has written them.
 
         The blocks cannot be evicted until the caller releases them.
         """
-        await self._ask_until_admitted(api.SEAL, Seal(self._owner, self.blocks[first:end], self.keys[first:end]))
+        await self._ask_until_admitted(api.SEAL, Seal(self._owner, self.blocks, self.keys))
 
     async def commit(self, first: int) -> None:
         """Publish the written blocks from index ``first`` on to readers, and release all reserved blocks, in one sidecar RPC."""

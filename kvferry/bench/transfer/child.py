@@ -115,9 +115,7 @@ def _poll_until_message(pipe: Connection, target: Target) -> None:
 
 def _build_setup(plan: ChildSpec) -> Setup:
     mine, theirs = (Region.of(plan.conductor, fd, plan.region) for fd in (plan.mine, plan.theirs))
-    return Setup(
-        plan.path, mine, theirs, plan.directory, plan.threads, plan.streams, plan.target_pid, plan.ends[0] if plan.ends else None
-    )
+    return Setup(plan.path, mine, theirs, plan.directory, plan.threads, plan.streams, plan.ends[0] if plan.ends else None)
 
 
 @contextlib.contextmanager

@@ -65,12 +65,11 @@ class _Difference(NamedTuple):
     source: Replica
 
 
-def compare_copy(copy: Sketch, sources: Sequence[Sketch], *, has_all_writers: bool = True) -> CopyVerdict:
+def compare_copy(copy: Sketch, sources: Sequence[Sketch]) -> CopyVerdict:
     """Compare what a request has loaded with its source.
 
     Args:
         sources: For a hand-off, the request that sent it. For a store, the requests that may have written the prefix.
-        has_all_writers: False if others may have written it too. A store keeps the block that arrives first.
     """
     if not copy.num_loaded:
         return CopyVerdict(Outcome.UNTESTED, "the instance has loaded no KV")
@@ -83,7 +82,7 @@ def compare_copy(copy: Sketch, sources: Sequence[Sketch], *, has_all_writers: bo
         why = "the copy or its source has no digests" if sources else "the source of the copy was not audited"
         return CopyVerdict(Outcome.UNTESTED, why, num_loaded=copy.num_loaded)
     # An audited request that reports no tokens has ended early, and may have written any prefix to the store.
-    knows_sources = is_handoff or (has_all_writers and all(each.tokens for each in sources))
+    knows_sources = is_handoff or all(each.tokens for each in sources)
     verdict = _Comparison(copy, sources, knows_sources=knows_sources).run()
     return _compare_first_token(verdict, copy, sources[-1]) if is_handoff else verdict
 

@@ -187,7 +187,6 @@ async def fill(
     keys: Sequence[BlockKey],
     stored: int,
     read: Callable[[int], AsyncGenerator[tuple[SlotBuffer, int]]],
-    came: ProgressCallback = ignore_progress,
     namespace: Namespace = NO_NAMESPACE,
 ) -> range:
     """Extend a cached prefix with blocks from a slower tier. Return the range of indices in ``keys`` that was added.
@@ -206,7 +205,6 @@ async def fill(
     # first missing block, so restoring the later blocks would be useless.
     if done < stored:
         return range(done, done)
-    came(len(held.blocks), done)
     # Start reading at the first block that is not in memory. Other requests may have cached more of this prefix since the caller
     # looked it up.
     async with contextlib.aclosing(read(done)) as parts:
@@ -217,5 +215,4 @@ async def fill(
             buffer.empty(arena, blocks)
             store.seal_copies(owner, blocks, keys[done : done + count])
             done += count
-            came(len(held.blocks), done)
     return range(first, done)

@@ -38,11 +38,6 @@ _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
 _PROMPT_DETAILS = b'"prompt_tokens_details":{'  # With continuous_usage_stats, a chat's first event has them too.
 
 
-def adopt_request_id(exchange: Exchange) -> None:
-    """Use the client's ``x-request-id`` if it is safe to log."""
-    exchange.adopt_request_id()
-
-
 async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None = None) -> None:
     """Run the request and send its response. An engine's refusal of the request is passed on unchanged.
 

@@ -10,12 +10,10 @@ from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore.directory import contents as contents_module
 from kvferry.kvstore.directory import inventory as inventory_module
 from kvferry.kvstore.directory.contents import Contents
-from kvferry.kvstore.directory.inventory import Inventory
 from kvferry.kvstore.directory.placements import InventoryReport, Placements
 from kvferry.kvstore.disk import listing
 from kvferry.kvstore.disk import tiers as tiers_module
 from kvferry.kvstore.disk.index import DiskIndex
-from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool import journal as journal_module
 from kvferry.kvstore.pool.journal import Stored
@@ -26,8 +24,8 @@ CHAINS = [block_keys(Namespace(name), Fingerprint("m", "r", "float32"), 1, range
 
 
 class InventoryMachine(RuleBasedStateMachine):
-    @initialize(step=st.integers(1, 4), events=st.integers(2, 40), found=st.integers(0, 6), is_sidecar=st.booleans())
-    def start(self, step: int, events: int, found: int, is_sidecar: bool) -> None:
+    @initialize(step=st.integers(1, 4), events=st.integers(2, 40), found=st.integers(0, 6))
+    def start(self, step: int, events: int, found: int) -> None:
         self.patch = pytest.MonkeyPatch()
         self.patch.setattr(inventory_module, "_MAX_KEYS", step)
         self.patch.setattr(journal_module, "_MAX_EVENTS", events)
@@ -38,12 +36,8 @@ class InventoryMachine(RuleBasedStateMachine):
         self.disk = DiskIndex(12)
         for key in CHAINS[0][:found]:
             self.disk.place(Stored(key, None), 0)
-        self.tiers = Tiers(self.pool, self.disk)
         self.placements = Placements()
-        self.inventory = Inventory(NODE, self.disk.reported)
-        self.contents: Contents | None = None
-        if is_sidecar:
-            self.resync()
+        self.resync()
 
     def resync(self) -> None:
         self.contents = Contents(NODE, self.pool, self.disk)
@@ -71,19 +65,15 @@ class InventoryMachine(RuleBasedStateMachine):
 
     @rule()
     def follow(self) -> None:
-        if self.contents is None:
-            self.inventory.follow(self.tiers.changes(self.inventory.position))
-        elif self.contents.has_work:
+        if self.contents.has_work:
             self.contents.step()
 
     @rule(reaches=st.booleans(), answers=st.booleans())
     def tell(self, reaches: bool, answers: bool) -> None:
         report = self.inventory.report()
-        if reaches and not (self.contents and self.contents.is_in_doubt):
+        if reaches and not self.contents.is_in_doubt:
             digest = self.placements.report(report)
-            if answers and self.contents is None:
-                self.inventory.answered(report, digest)
-            elif answers and not self.inventory.confirm(report, digest):
+            if answers and not self.inventory.confirm(report, digest):
                 self.resync()
 
     @rule()
@@ -100,7 +90,7 @@ class InventoryMachine(RuleBasedStateMachine):
             for _ in range(1 + 12):  # one part at a time of what was on disk before
                 self.follow()
             reports = 0
-            while reports == 0 or not self.inventory.is_reported or (self.contents and self.contents.has_work):
+            while reports == 0 or not self.inventory.is_reported or self.contents.has_work:
                 self.follow()
                 self.tell(reaches=True, answers=True)
                 reports += 1

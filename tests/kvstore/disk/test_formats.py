@@ -59,11 +59,11 @@ def test_disk_blocks_of_a_previous_model_or_layout_stay_readable_while_their_fil
     assert not len(InactiveFormat(directories, LAYOUT, replace(FINGERPRINT, revision="r2")))
     inactive = InactiveFormat(directories, LAYOUT, FINGERPRINT)
     memory = SlotBuffer(LAYOUT, inactive.slot_bytes, 5).memory
-    assert inactive.count(keys) == inactive.read(memory, keys) == 4
+    assert inactive.read(memory, keys) == 4
     assert np.array_equal(memory.reshape(-1, 4096)[:4, : LAYOUT.block_bytes], np.concatenate(written))
     os.truncate(directories[1] / "blocks", 3 * 4096)
     memory[:] = 0
-    assert inactive.read(memory, keys) == inactive.count(keys) == 3
+    assert inactive.read(memory, keys) == 3
     (directories[0] / "blocks").unlink()
     assert inactive.read(memory, keys) == 0
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["a", "b", "blocks", "index", "index"]

@@ -280,8 +280,6 @@ def test_block_that_is_evicted_and_stored_again_during_its_disk_write_stays_queu
     first, second = backlog.next(5)
     assert (first.key, second.key) == (key("a"), key("ab"))
     backlog.follow(Changes(6, (Removed(key("ab")), block("ab"))), lambda _: False)
-    assert backlog.unchanged(first)
-    assert not backlog.unchanged(second), "the block may have been another's in between"
     backlog.done(first)
     assert [each.key for each in backlog.next(5)] == [key("ab")]
     backlog.follow(Changes(7, (Removed(key("ab")),)), lambda _: False)

@@ -29,7 +29,6 @@ OPERATIONS = {
     "pin": (lambda pool: prompts.pin_prompt(pool, LAST, Pin.HARD), 8),
     "unpin": (lambda pool: prompts.pin_prompt(pool, LAST, None), 8),
     "unpin_descendants": (lambda pool: pool.unpin(KEYS[2:3]), 6),
-    "evict": (lambda pool: prompts.evict_prompt(pool, LAST), 8),
     "find_evictable": (lambda pool: finish(Catalog(pool, None).find_evictable(LAST)), KEYS[0]),
     "list": (lambda pool: finish(Catalog(pool, None).list_prompts(ListPrompts("", 1), 9)).prompts[0].blocks, 8),
     "stored_prompts": (lambda pool: pool.stored_prompts({b"end1", b"end2"}), (tuple(KEYS),)),

@@ -13,7 +13,7 @@ from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.pool import BlockPool, key_links, prompts
 from kvferry.kvstore.pool.block_map import Columns, build_map
 from kvferry.kvstore.pool.journal import Stored
-from kvferry.stored import MapBlocks
+from kvferry.stored import MapBlocks, StoredPrompts
 
 
 def store(pool, tokens, now=0.0):
@@ -54,6 +54,21 @@ def test_dashboard_map_of_a_full_tier_shows_it_as_full_from_a_bounded_sample_of_
     assert len(found.state) == len(found.tenant_index) == len(found.age) == len(found.fill) <= (max_cells or 256)
 
 
+def scan_prompts(stored, digits, now):
+    """List the whole prefixes that have a key which starts with ``digits``, by following the parents of every block."""
+    chains = {}
+    for last in stored:
+        chain = [last]
+        while chain[-1] in stored:
+            chain.append(stored[chain[-1]].parent)
+        if chain.pop() is None:
+            chains[last] = chain
+    parents = {stored[key].parent for key in chains}
+    ends = [last for last in chains.keys() - parents if any(key.hex().startswith(digits) for key in chains[last])]
+    ends.sort(key=lambda key: prompts.rank_by_recency(stored[key]))
+    return StoredPrompts(tuple(prompts.describe_prefix(key, stored[key], len(chains[key]), now) for key in ends), len(ends))
+
+
 @settings(max_examples=50)
 @given(st.lists(st.lists(st.integers(0, 2), min_size=1, max_size=6), max_size=12), st.sampled_from(["", "a", "3"]))
 def test_prompt_catalog_lists_the_same_prompts_as_a_full_scan_of_memory_and_disk(sequences, digits):
@@ -66,7 +81,7 @@ def test_prompt_catalog_lists_the_same_prompts_as_a_full_scan_of_memory_and_disk
                 disk.place(Stored(key, parent), 0)
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         listed = runner.run(catalog.Catalog(pool, disk).list_prompts(ListPrompts(digits, 0), 99))
-    assert listed == prompts.list_prompts({**disk.records(), **pool.stored()}, digits, 100, 99)
+    assert listed == scan_prompts({**disk.records(), **pool.stored()}, digits, 99)
 
 
 async def test_prompt_listing_completes_while_blocks_are_stored_and_evicted(monkeypatch):

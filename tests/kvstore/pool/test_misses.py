@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.pool.journal import Changes, Removed, Stored
+from kvferry.kvstore.pool.journal import Removed
 from kvferry.kvstore.pool.misses import Misses
 from kvferry.stored import LookupPart, MissReason
 
@@ -15,10 +15,10 @@ KEYS = tuple(BlockKey(bytes([number])) for number in range(8))
 
 def test_lookup_explanation_groups_missed_blocks_by_their_latest_recorded_miss_reason() -> None:
     misses = Misses()
-    misses.follow(Changes(3, (Stored(KEYS[2], None), Removed(KEYS[1]), Removed(KEYS[2]))), now=10.0)
+    misses.apply({KEYS[1]: Removed(KEYS[1]).why, KEYS[2]: Removed(KEYS[2]).why}, now=10.0)
     misses.note(KEYS[3:5], MissReason.PEER_UNREACHABLE, 12.0, "n7: it does not answer")
     misses.note(KEYS[7:], MissReason.LAYOUT, 12.0)
-    misses.follow(Changes(4, (Stored(KEYS[7], None),)), now=13.0)
+    misses.apply({KEYS[7]: None}, now=13.0)
     assert misses.explain(KEYS, [key == KEYS[0] for key in KEYS], now=15.0) == (
         LookupPart(0, 1),
         LookupPart(1, 2, MissReason.EVICTED, "the pool was full", 5.0),
@@ -29,7 +29,7 @@ def test_lookup_explanation_groups_missed_blocks_by_their_latest_recorded_miss_r
 
 def test_cached_block_after_a_missing_one_gets_the_miss_reason_of_the_missing_block() -> None:
     misses = Misses()
-    misses.follow(Changes(1, (Removed(KEYS[1]),)), now=0.0)
+    misses.apply({KEYS[1]: Removed(KEYS[1]).why}, now=0.0)
     parts = misses.explain(KEYS[:4], (True, False, True, False), now=1.0)
     assert [(part.first, part.blocks, part.missed) for part in parts] == [
         (0, 1, None),
@@ -57,7 +57,7 @@ def test_cache_miss_report_lists_each_block_once_with_its_latest_miss_reason(
     misses = Misses()
     for key, reason in said:
         if reason is None:
-            misses.follow(Changes(0, (Stored(key, None),)), 0.0)
+            misses.apply({key: None}, 0.0)
         else:
             misses.note([key], reason, 0.0)
     parts = misses.explain(KEYS, stored, 0.0)

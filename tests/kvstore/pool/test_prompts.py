@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections import Counter
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.errors import InvalidRequestError
-from kvferry.keys import BlockKey
+from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
-from kvferry.kvstore.pool.prompts import evict_prompt, list_prompts, named, pin_prompt, stem
+from kvferry.kvstore.pool.prompts import evictable, named, pin_prompt
 from kvferry.types import BlockId, OwnerId, Pin
 
 
@@ -32,29 +33,6 @@ def stored(*prompts: str) -> dict[BlockKey, Block]:
     return found
 
 
-def test_prompts_are_listed_by_their_last_use_and_found_by_any_of_their_keys() -> None:
-    blocks = stored("abcd", "xy", "abq")
-    found = list_prompts(blocks, "", 2, now=10.0)
-    assert [(prompt.key, prompt.blocks, prompt.idle_seconds) for prompt in found.prompts] == [(b"abq", 3, 8.0), (b"xy", 2, 9.0)]
-    assert found.total == 3
-    assert {prompt.key for prompt in list_prompts(blocks, b"ab".hex(), 9, 10.0).prompts} == {b"abcd", b"abq"}
-    assert [prompt.key for prompt in list_prompts(blocks, b"abc".hex(), 9, 10.0).prompts] == [b"abcd"]
-
-
-def test_listing_omits_prompts_whose_first_block_is_missing_and_takes_linear_time() -> None:
-    class Counting(dict[BlockKey, Block]):
-        lookups = 0
-
-        def get(self, key: BlockKey, default: Any = None) -> Any:
-            self.lookups += 1
-            return super().get(key, default)
-
-    blocks = Counting(stored("a" * 200, "xy"))
-    del blocks[key("a")]
-    assert [prompt.key for prompt in list_prompts(blocks, "", 9, 10.0).prompts] == [b"xy"]
-    assert blocks.lookups <= 2 * len(blocks)
-
-
 def test_a_key_can_be_given_by_a_unique_prefix_of_its_digits() -> None:
     blocks = stored("ab", "cd")
     assert named(blocks, b"ab".hex()) == b"ab"
@@ -64,12 +42,18 @@ def test_a_key_can_be_given_by_a_unique_prefix_of_its_digits() -> None:
 
 
 @given(st.sets(st.text("ab", min_size=1, max_size=6), min_size=1, max_size=6), st.data())
-def test_stem_returns_the_first_block_that_a_prompt_shares_with_no_other(prompts: set[str], data: st.DataObject) -> None:
-    blocks = stored(*prompts)
-    chosen = data.draw(st.sampled_from(sorted(block.decode() for block in blocks)))
+def test_eviction_starts_at_the_first_block_that_a_prompt_shares_with_no_other(prompts: set[str], data: st.DataObject) -> None:
+    def pad(short):
+        return short and short.ljust(KEY_BYTES, b".")
+
+    short_blocks = stored(*prompts)
+    blocks = {pad(short): replace(block, parent=pad(block.parent)) for short, block in short_blocks.items()}
+    chosen = data.draw(st.sampled_from(sorted(short.decode() for short in short_blocks)))
+    chosen_key = pad(key(chosen))
     others = [text for text in prompts if not text.startswith(chosen) and not chosen.startswith(text)]
     shared = max((sum(other.startswith(chosen[:end]) for end in range(1, 7)) for other in others), default=0)
-    assert stem(blocks, key(chosen), lambda block: True) == key(chosen[: shared + 1])
+    num_children = Counter(block.parent for block in blocks.values())
+    assert evictable(blocks, chosen_key.hex(), num_children.__getitem__) == pad(key(chosen[: shared + 1]))
 
 
 def pool_with(*parents: tuple[str, str | None]) -> BlockPool:
@@ -107,5 +91,5 @@ def test_unpinning_a_prompt_keeps_the_pins_that_a_longer_one_needs() -> None:
 def test_cyclic_keys_do_not_hang_an_eviction() -> None:
     """An engine may say so of its keys."""
     pool = pool_with(("a", "b"), ("b", "a"))
-    assert evict_prompt(pool, b"a".hex())
+    assert pool.evict((evictable(pool.stored(), b"a".hex(), lambda _: 1),))
     pool.check_invariants()

@@ -129,7 +129,6 @@ def test_audit_reports_transferred_kv_as_corrupt_only_if_it_knows_which_original
     assert compare_copy(copy, [other]).outcome is Outcome.WRONG
     assert compare_copy(copy, [other, copy]).outcome is Outcome.WRONG  # An earlier reader has seen the same damage.
     assert compare_copy(copy, [other, first]).outcome is Outcome.RIGHT
-    assert compare_copy(copy, [other], has_all_writers=False).outcome is Outcome.UNTESTED
     for change in ({"is_repeated": True}, {"num_cached": 96}, {"tokens": (7,) * 100}, {"digests": ()}):
         assert compare_copy(copy, [replace(other, **change)]).outcome is Outcome.UNTESTED
     for unknown in (replace(first, digests=()), replace(HEADER, obstacle="aborted")):

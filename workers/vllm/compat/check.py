@@ -48,8 +48,7 @@ def check_checksums() -> None:
     check_core(CORE, Place.CHECKSUMS)
 
 
-def check_worker(worker: object = None) -> None:  # noqa: ARG001
-    """Check a rank. The core needs nothing of vLLM's ``worker`` itself."""
+def check_worker() -> None:
     check_core(CORE, Place.WORKER)
 
 

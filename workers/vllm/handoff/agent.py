@@ -149,7 +149,7 @@ class TransferAgent(Runtime):
         """
         self._loads.note_step()
 
-    def layer_written(self, group: int = 0) -> None:
+    def layer_written(self) -> None:
         """Report that the next layer has been computed, so that its KV can be sent.
 
         This has an effect only if the KV cache has one group and is in the sidecar's shared memory.

@@ -15,7 +15,7 @@ from dataclasses import replace
 from kvferry.common.priority import go_first
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.control import RESHARDING_OFFSET, OpenRank
-from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
+from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
@@ -102,12 +102,6 @@ class SidecarConnection(EngineSession):
     async def detach(self) -> None:
         await super().detach()
         await self.on_lost(None)
-
-    def current(self) -> Attachment:
-        """Return the sidecar session whose shared memory holds the KV cache. Raises PeerUnavailableError if there is none."""
-        if self.attachment is None:
-            raise PeerUnavailableError("the engine has no sidecar attached", where=Where(stage=Stage.HANDOFF))
-        return self.attachment
 
     def on_refused(self, error: KvferryError) -> None:
         log.error("hand-offs are disabled because the sidecar refused this engine: %s", error)

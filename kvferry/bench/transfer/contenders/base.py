@@ -27,7 +27,6 @@ class Setup:
     Attributes:
         mine: The local region.
         theirs: The remote region, mapped into this process.
-        target_pid: PID of the target, or 0 in the target itself.
         end: The RDMA port to open, or None on other paths.
     """
 
@@ -37,7 +36,6 @@ class Setup:
     directory: FilePath
     threads: int
     streams: int
-    target_pid: int
     end: RdmaPort | None = None
 
 
