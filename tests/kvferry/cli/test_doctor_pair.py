@@ -184,6 +184,7 @@ def impostor() -> Iterator[Callable[[bytes], str]]:
         ),
     ],
 )
+@pytest.mark.usefixtures("plaintext")
 def test_two_host_check_fails_if_the_peer_is_not_running_kvferry_doctor(
     says: bytes, why: str, impostor: Callable[[bytes], str], machine: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

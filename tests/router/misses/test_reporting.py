@@ -125,6 +125,7 @@ async def test_sidecar_says_when_it_evicted_a_prefix(tmp_path, monkeypatch):
         assert (cause, detail.startswith("evicted from the store"), len(lookups)) == ("evicted", True, 1)
 
 
+@pytest.mark.usefixtures("plaintext")  # With a certificate and no key, the command would ask only the sidecars.
 async def test_cache_miss_of_a_responses_api_request_is_explained_from_the_kv_stores_lookup_log(tmp_path, monkeypatch, capsys):
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p"), fleet.add("d", has_store=False))

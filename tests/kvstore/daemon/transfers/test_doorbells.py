@@ -147,6 +147,8 @@ async def test_both_sidecars_free_their_blocks_if_the_sending_worker_is_killed_b
         "from kvferry.handoff import PagesReady; from kvferry.proto.codec import api, rpc\n"
         "from kvferry.types import OwnerId, RequestId\n"
         "from tests.support.daemons import Worker, worker_info\n"
+        "from tests.support.credentials import join_local_fleet\n"
+        "join_local_fleet()\n"
         "async def main():\n"
         "    async with Worker(Path(sys.argv[1]), worker_info()) as worker:\n"
         "        channel = rpc.connect(sys.argv[2])\n"
