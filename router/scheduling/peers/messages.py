@@ -44,14 +44,16 @@ class Report(Struct, array_like=True):
 class Route(Struct, array_like=True):
     """An entry of the routing history: these results of ``hash_prefixes`` went to these instances and data-parallel ranks.
 
-    ``num_tokens`` is the prompt's length, and ``shorter`` has the prefixes that are too short for the history.
+    ``num_tokens`` is the prompt's length, and ``shorter`` has the prefixes that are too short for the history. Redis keeps
+    entries as arrays, so the unused ``number`` holds its position.
     """
 
     prefixes: list[tuple[int, float]]
     names: tuple[str, ...]
     ranks: dict[str, int]
-    num_tokens: int
-    shorter: list[tuple[int, float]]
+    number: int = 0
+    num_tokens: int = 0
+    shorter: list[tuple[int, float]] = []
 
 
 class Batch(Struct):

@@ -13,7 +13,7 @@ from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.pressure import measure_pressure, measure_work
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.history import hash_prefixes
-from kvferry.router.scheduling.peers.messages import Batch
+from kvferry.router.scheduling.peers.messages import Batch, Route
 from kvferry.router.scheduling.peers.mirror import Mirror
 from kvferry.router.scheduling.peers.outbox import Outbox
 from kvferry.router.scheduling.policy import Demand, Failures
@@ -214,6 +214,13 @@ def test_router_knows_which_media_the_requests_of_another_have_evicted():
         routers.sender.outbox.add_route(prefixes, ("i0",), {}, number, 10_000)
         routers.deliver(number)
     assert [routers.receiver.estimate(each, 1027).uncached_tokens > 5000 for each in demands] == [True, False, False]
+
+
+@pytest.mark.parametrize(("rest", "num_tokens"), [([], 0), ([7], 0), ([0, 900, [[5, 0.5]]], 900)])
+def test_routing_history_that_earlier_releases_left_in_redis_is_readable(rest, num_tokens):
+    stored = msgspec.msgpack.encode([[[1, 1.0]], ["i0"], {"i0": 1}, *rest])
+    route = msgspec.msgpack.decode(stored, type=Route)
+    assert (route.prefixes, route.ranks, route.num_tokens) == ([(1, 1.0)], {"i0": 1}, num_tokens)
 
 
 def test_requests_on_an_instance_that_the_router_discovers_later_count_unless_they_have_ended():
