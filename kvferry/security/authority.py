@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-import os
 import secrets
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -21,6 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvferry.errors import ConfigError
 from kvferry.security.credentials import CA_FILE, CERT_FILE, KEY_FILE, KeyPair
+from kvferry.security.files import replace_file
 
 _Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
@@ -76,7 +75,7 @@ class Authority:
         pair = self.create_pair(common_name, hosts, lifetime)
         _write_pair(directory, pair)
         if not (trusted := directory / CA_FILE).exists() or self.pem not in trusted.read_bytes():
-            _replace(trusted, self.pem, 0o644)
+            replace_file(trusted, self.pem, 0o644)
         return x509.load_pem_x509_certificate(pair.chain).not_valid_after_utc
 
     def create_pair(self, common_name: str, hosts: Sequence[str], lifetime: timedelta) -> KeyPair:
@@ -149,21 +148,5 @@ def _encode_pair(certificate: x509.Certificate, key: _Key) -> KeyPair:
 
 def _write_pair(directory: Path, pair: KeyPair) -> None:
     directory.mkdir(parents=True, exist_ok=True)
-    _replace(directory / KEY_FILE, pair.key, 0o600)
-    _replace(directory / CERT_FILE, pair.chain, 0o644)
-
-
-def _replace(path: Path, content: bytes, mode: int) -> None:
-    """Replace a file atomically. An existing file keeps its owner and mode, so that a running service can still read it."""
-    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as private:
-        draft = Path(private) / path.name
-        with draft.open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        if path.exists():
-            previous = path.stat()
-            os.chown(draft, previous.st_uid, previous.st_gid)
-            mode = previous.st_mode
-        draft.chmod(mode)
-        draft.replace(path)
+    replace_file(directory / KEY_FILE, pair.key, 0o600)
+    replace_file(directory / CERT_FILE, pair.chain, 0o644)

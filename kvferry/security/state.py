@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvferry.errors import ConfigError
+from kvferry.security.files import replace_file
 
 STATE_VARIABLE = "KVFERRY_STATE_DIR"
 ADMIN_KEY_FILE = "admin-key"
@@ -30,7 +31,7 @@ class StateDirectory:
     def locate(cls) -> StateDirectory:
         """Return the directory that the environment selects, which need not exist."""
         if chosen := os.environ.get(STATE_VARIABLE, "").strip():
-            return cls(Path(chosen))
+            return cls(Path(os.path.expanduser(chosen)))  # noqa: PTH111 - Path.expanduser raises without a home directory
         parent = os.environ.get("XDG_STATE_HOME", "").strip() or os.path.expanduser("~/.local/state")  # noqa: PTH111
         if parent.startswith("~"):
             raise ConfigError("there is no state directory", why="this user has no home directory", hint=_HINT)
@@ -45,9 +46,9 @@ class StateDirectory:
 
     def write(self, name: str, text: str) -> None:
         """Replace a file atomically."""
-        with self.drafting() as drafts:
-            _write_private(drafts / name, text)
-            (drafts / name).replace(self.path / name)
+        with self.explaining_errors():
+            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            _write_private(self.path / name, text)
 
     def ensure_secret(self, name: str, num_bytes: int = 32) -> str:
         """Return the random hex digits in a file, which is created if it is missing. Routers that start together agree."""
@@ -83,8 +84,4 @@ class StateDirectory:
 
 
 def _write_private(path: Path, text: str) -> None:
-    path.touch(mode=0o600)
-    with path.open("w") as file:
-        file.write(f"{text}\n")
-        file.flush()
-        os.fsync(file.fileno())
+    replace_file(path, f"{text}\n".encode(), 0o600)

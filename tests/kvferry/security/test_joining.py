@@ -177,6 +177,23 @@ async def test_first_start_prints_the_admin_key_only_to_a_terminal(state, capsys
     assert (state.read("admin-key") in printed) == is_terminal
 
 
+def test_retiring_a_token_keeps_the_link_and_the_mode_of_the_secrets(issuer, state, tmp_path):
+    old = issuer.build_token("router:1").secret
+    target = (state.path / "join-secrets").rename(tmp_path / "shared")
+    target.chmod(0o660)
+    (state.path / "join-secrets").symlink_to(target)
+    issuer.rotate()
+    issuer.retire()
+    assert old.hex() not in target.read_text()
+    assert target.stat().st_mode & 0o777 == 0o660
+
+
+def test_state_directory_may_start_with_a_tilde(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("KVFERRY_STATE_DIR", "~/kv")
+    assert StateDirectory.locate().path == tmp_path / "kv"
+
+
 def test_routers_that_start_together_agree_on_private_secrets(state):
     with ThreadPoolExecutor(8) as pool:
         tokens = set(pool.map(lambda _: Issuer(state, may_create=True).build_token("router:7001"), range(8)))
