@@ -154,5 +154,8 @@ def _fetch(address: str, ca: bytes | None, method: str, path: str, headers: Mapp
 
 
 def _explain_absence(address: str, why: str) -> PeerUnavailableError:
-    hint = f"Start the router. The end of {TOKEN_VARIABLE} must be an address at which this host reaches its --join-listen."
+    hint = (
+        "Start the router, without KVFERRY_INSECURE. "
+        f"The end of {TOKEN_VARIABLE} must be an address at which this host reaches its --join-listen."
+    )
     return PeerUnavailableError(f"no router takes tokens at {address}", why=why, hint=hint)

@@ -29,17 +29,17 @@ async def configure_member(mtls_dir: Path | None, directory: str = "") -> None:
     Raises:
         ConfigError: The credentials are not valid, or ``directory`` is on another host, which has another CA.
     """
-    await use_given_credentials(mtls_dir)
+    await use_given_credentials(mtls_dir, directory)
     if is_remote(directory) and lacks_credentials():
         raise ConfigError(f"the sidecar needs a token to join the fleet at {redact(directory)}", hint=REMEDIES)
     use_local_credentials(PeerRole.SIDECAR, may_be_alone=not directory)
 
 
-async def use_given_credentials(mtls_dir: Path | None) -> None:
+async def use_given_credentials(mtls_dir: Path | None, directory: str) -> None:
     """Use a sidecar's certificate from ``mtls_dir`` or for ``KVFERRY_TOKEN``, if either is set. Raises ConfigError."""
     configure(mtls_dir, PeerRole.SIDECAR)
     if get_credentials() is None and (token := read_token(os.environ)):
-        install(await join_and_renew(token))
+        install(await join_and_renew(token.add_directory_host(directory)))
 
 
 def use_local_credentials(*roles: PeerRole, may_be_alone: bool = False) -> None:

@@ -7,7 +7,7 @@ import hashlib
 import struct
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from kvferry.common.values import parse_address
 from kvferry.errors import ConfigError
@@ -44,6 +44,15 @@ class JoinToken:
         packed = _FIELDS.pack(self.ca_digest, self.secret, self.audit_key)
         code = base64.urlsafe_b64encode(packed + _compute_checksum(packed)).decode().rstrip("=")
         return f"{_PREFIX}{code}@{','.join(self.routers)}"
+
+    def add_directory_host(self, directory: str) -> JoinToken:
+        """Return a token that also tries the host of an embedded ``directory``. The router's name may change or not resolve."""
+        host = directory.rpartition(":")[0]
+        if not host or directory.startswith("unix:") or "://" in directory:
+            return self
+        port = self.routers[0].rpartition(":")[2]
+        routers = dict.fromkeys((*self.routers, f"{host}:{port}"))
+        return replace(self, routers=tuple(routers))
 
     @staticmethod
     def decode(text: str) -> JoinToken:

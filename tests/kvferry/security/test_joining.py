@@ -20,7 +20,7 @@ from kvferry.config.common import Common
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.router.api.joins import serve_joins
 from kvferry.router.credentials import RouterCredentials, choose_join_listen
-from kvferry.security import PeerRole, joining
+from kvferry.security import PeerRole, get_credentials, joining
 from kvferry.security.issuer import Issuer
 from kvferry.security.local_routers import LocalRouter, choose_router, identify_network, list_routers, publish_router
 from kvferry.security.members import configure_member
@@ -136,6 +136,14 @@ async def test_sidecar_waits_for_its_router_and_renews_a_certificate_that_expire
     async with serve_joins(issuer, address):
         await eventually(lambda: not credentials.describe_failure(), "the certificate is renewed", 30)
     assert credentials.get().expires_at > time.time() + 3600
+
+
+async def test_sidecar_joins_through_its_directorys_host_if_the_tokens_address_is_outdated(token, monkeypatch):
+    port = token.routers[0].rpartition(":")[2]
+    monkeypatch.setenv("KVFERRY_TOKEN", replace(token, routers=(f"127.0.0.2:{port}",)).encode())
+    async with asyncio.timeout(30):
+        await configure_member(None, "127.0.0.1:7000")
+    assert get_credentials().get().principal.roles == {PeerRole.SIDECAR}
 
 
 async def test_state_directory_that_is_lost_under_a_running_router_is_named(token, state):

@@ -205,7 +205,8 @@ class Runtime:
         self.loop.run_forever()
 
     async def _start(self) -> None:
-        await use_given_credentials(self._settings.mtls_dir)
+        sidecar = self._settings.sidecar or {}
+        await use_given_credentials(self._settings.mtls_dir, str(sidecar.get("directory", "")))
         await self._attach(self._settings.attach_seconds)
 
     async def _attach(self, seconds: float) -> None:
