@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 from kvferry import security
 from kvferry.common.host_addresses import LOOPBACK, WILDCARDS, find_source_address
 from kvferry.common.options import is_insecure
-from kvferry.common.redact import redact
 from kvferry.config import RouterConfig
 from kvferry.config.common import is_unset
 from kvferry.errors import ConfigError
@@ -109,9 +108,13 @@ class RouterCredentials:
     def _print_secrets(self, token: JoinToken, http_address: str) -> None:
         """Write to standard output, because the log on standard error is often collected. Only a terminal gets the admin key."""
         scheme = "https" if self._config.http_cert_file else "http"
-        fragment = f"#key={self.keys.admin_key}" if self.keys.admin_key and sys.stdout.isatty() else ""
+        access = ""
+        if self.keys.admin_key and sys.stdout.isatty():
+            access = f"#key={self.keys.admin_key}"
+        elif self.keys.admin_key:
+            access = f" and its key is in {StateDirectory.locate().path / ADMIN_KEY_FILE}"
         print(f"Start each engine with {TOKEN_VARIABLE}={token.encode()}")  # noqa: T201
-        print(f"The dashboard is at {scheme}://{http_address}/admin{fragment}", flush=True)  # noqa: T201
+        print(f"The dashboard is at {scheme}://{http_address}/admin{access}", flush=True)  # noqa: T201
 
 
 def choose_join_listen(config: RouterConfig) -> str:
@@ -128,21 +131,6 @@ def choose_join_listen(config: RouterConfig) -> str:
         return ""
     host, _, port = config.directory_listen.rpartition(":")
     return f"{host}:{int(port) + 1 if int(port) else 0}"
-
-
-def require_protected_redis(url: str) -> None:
-    """Raise ConfigError if a valid Redis URL names a TCP port and has no credentials."""
-    from kvferry.kvstore.directory.redis_url import parse_redis_url  # The Redis client is an optional dependency.
-
-    parsed = parse_redis_url(url)
-    if is_insecure() or not parsed.hosts or parsed.has_credentials:
-        return
-    why = "any user or host that reaches it could announce an engine and receive prompts"
-    hint = (
-        "Give Redis a password, and use redis://:PASSWORD@HOST:PORT or redis://HOST:PORT?password_file=PATH. "
-        "On a trusted network, you can instead set KVFERRY_INSECURE=1 for all routers, sidecars and engines."
-    )
-    raise ConfigError(f"the Redis at {redact(url)} has no password", why=why, hint=hint)
 
 
 def _load_keys(state: StateDirectory, config: RouterConfig) -> StateKeys:

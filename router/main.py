@@ -36,7 +36,7 @@ from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
-from kvferry.router.credentials import RouterCredentials, require_protected_redis
+from kvferry.router.credentials import RouterCredentials
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.process.allocator import keep_spare_memory
 from kvferry.router.process.collector import collect_garbage
@@ -172,6 +172,7 @@ async def _open_directory(config: RouterConfig, stack: AsyncExitStack) -> Direct
     if config.directory != "embedded" and "://" not in config.directory and not config.prefill:
         raise ConfigError(f"--directory {redact(config.directory)!r} is not valid", hint="Use embedded or redis://…")
     if "://" in config.directory:
+        from kvferry.kvstore.directory.redis_url import require_protected_redis
         from kvferry.kvstore.redis_directory import RedisDirectory  # The Redis client is an optional dependency.
 
         shared = RedisDirectory(config.directory)

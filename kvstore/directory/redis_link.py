@@ -39,7 +39,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from kvferry.common.redact import redact
 from kvferry.common.text_files import parse_secret, read_file
 from kvferry.errors import ConfigError, PeerUnavailableError, Where
-from kvferry.kvstore.directory.redis_url import RedisUrl, parse_redis_url
+from kvferry.kvstore.directory.redis_url import PASSWORD_HINT, RedisUrl, parse_redis_url
 
 _CALL_SECONDS = 2.0
 _MAX_CONNECTIONS = 4
@@ -166,10 +166,11 @@ class RedisLink:
         # Cut the arguments from the message, because a server that lacks AUTH or HELLO echoes them, including the password.
         message = str(error).partition(", with args beginning with")[0]
         why = _QUOTED_COMMAND.sub("", message) or type(error).__name__
-        if isinstance(error, ResponseError):
+        if isinstance(error, ResponseError) and "unauthenticated" not in message:
             hint = "`kvferry doctor --directory URL` lists what this Redis refuses."
             return RedisRefusedError("the directory refused a command", where=Where(peer=self.peer), why=why, hint=hint)
-        return PeerUnavailableError("the directory cannot be reached", where=Where(peer=self.peer), why=why)
+        hint = f"The URL has no password. {PASSWORD_HINT}" if self._url.lacks_credentials else ""
+        return PeerUnavailableError("the directory cannot be reached", where=Where(peer=self.peer), why=why, hint=hint)
 
     def _switch_to_cluster(self) -> None:
         """Treat the URL as ``redis+cluster://`` from now on, unless it has an option that a Cluster client lacks."""

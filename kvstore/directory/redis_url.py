@@ -15,6 +15,13 @@ from urllib.parse import unquote
 
 from redis.asyncio.connection import parse_url
 
+from kvferry.common.options import is_insecure
+from kvferry.common.redact import redact
+from kvferry.errors import ConfigError
+
+# A whole URL as an example would be redacted.
+PASSWORD_HINT = "Give Redis a password, and add password_file=PATH to the URL's query, or :PASSWORD@ before its host."  # noqa: S105
+
 _SCHEME = re.compile(r"unix|(?:redis|valkey)(?P<tls>s)?(?:\+(?P<mode>sentinel|cluster))?")
 _HOST = re.compile(r"\s*(\[[\w:.%]+\]|[\w.-]*)(?::(\d{0,5}))?\s*")
 _FILE_OPTIONS = ("password_file", "sentinel_password_file", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
@@ -41,9 +48,10 @@ class RedisUrl:
     options: dict[str, Any] = field(repr=False)
 
     @property
-    def has_credentials(self) -> bool:
-        """Whether a client presents a password or a certificate."""
-        return any(self.options.get(name) for name in ("password", "password_file", "ssl_certfile"))
+    def lacks_credentials(self) -> bool:
+        """Whether the URL names a TCP port without a password or a certificate, and ``KVFERRY_INSECURE`` does not allow that."""
+        has_credentials = any(self.options.get(name) for name in ("password", "password_file", "ssl_certfile"))
+        return bool(self.hosts) and not has_credentials and not is_insecure()
 
     @property
     def files(self) -> dict[str, Path]:
@@ -84,6 +92,14 @@ def parse_redis_url(url: str) -> RedisUrl:
     if mode == "cluster" and options.pop("db"):
         raise ValueError("Redis Cluster has only database 0")
     return RedisUrl(mode, bool(scheme["tls"]), hosts, primary, options)
+
+
+def require_protected_redis(url: str) -> None:
+    """Raise ConfigError if a valid Redis URL lacks credentials."""
+    if parse_redis_url(url).lacks_credentials:
+        why = "any user or host that reaches an open Redis could announce an engine and receive prompts"
+        hint = f"{PASSWORD_HINT} On a trusted network, you can instead set KVFERRY_INSECURE=1 for all processes."
+        raise ConfigError(f"the Redis URL {redact(url)} has no password", why=why, hint=hint)
 
 
 def _split(url: str) -> tuple[str, str, str]:

@@ -111,8 +111,10 @@ async def _check_directory(target: str) -> Row:
         limitations = []
         if link := getattr(client, "link", None):
             from kvferry.kvstore.directory.redis_check import find_limitations  # The Redis client is an optional dependency.
+            from kvferry.kvstore.directory.redis_url import require_protected_redis
 
             limitations = await find_limitations(link)
+            require_protected_redis(target)
         findings = [redact(each.what) for each in limitations]
         hint = " ".join(each.hint for each in limitations)
         if not all(each.is_tolerated for each in limitations):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Protocol
 
@@ -19,13 +20,14 @@ from kvferry.proto.codec.directory import LIST_CHANGED_NODES, Listing
 from kvferry.types import NodeAddress
 
 _CALL_SECONDS = 2.0
-_WRONG_PORT_HINT = "Set directory (--directory) to the router's --directory-listen address, not to its --port."
+_WRONG_PORT_HINT = "Set directory (--directory) to the router's --directory-listen, not to its --port or the token's port."
 # The keys are parts of gRPC's error messages.
 _HINTS = {
     "Connection refused": (
         "If the router runs, give its --directory-listen an IP address: its own name may resolve to loopback there."
     ),
     "http1.x server": _WRONG_PORT_HINT,
+    "missing selected ALPN": _WRONG_PORT_HINT,
     "WRONG_VERSION_NUMBER": (
         f"{_WRONG_PORT_HINT} If it is that address, the router has KVFERRY_INSECURE. Remove that and use its KVFERRY_TOKEN, "
         "or set it on both."
@@ -52,13 +54,8 @@ class GrpcDirectory:
         self._listing = Listing()
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
-        try:
+        with _adding_hints():
             await rpc.call(self._channel, api.ANNOUNCE, Announce(node, ttl_seconds), self._call_seconds, self._peer)
-        except PeerUnavailableError as error:
-            for symptom, hint in _HINTS.items():
-                if symptom in error.why:
-                    raise PeerUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
-            raise
 
     async def withdraw(self, address: NodeAddress) -> None:
         await rpc.call(self._channel, api.WITHDRAW, address, self._call_seconds, self._peer)
@@ -86,11 +83,23 @@ class GrpcDirectory:
 
     async def _fetch_listing(self) -> Listing:
         known = self._listing
-        listing = await rpc.call(self._channel, LIST_CHANGED_NODES, known.version, self._call_seconds, self._peer)
+        with _adding_hints():
+            listing = await rpc.call(self._channel, LIST_CHANGED_NODES, known.version, self._call_seconds, self._peer)
         if known.version and listing.version == known.version:
             return replace(listing, nodes=known.nodes)
         self._listing = listing
         return listing
+
+
+@contextmanager
+def _adding_hints() -> Iterator[None]:
+    try:
+        yield
+    except PeerUnavailableError as error:
+        for symptom, hint in _HINTS.items():
+            if symptom in error.why:
+                raise PeerUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
+        raise
 
 
 def open_directory(target: str) -> ClosableDirectory:

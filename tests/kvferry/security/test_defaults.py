@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,8 +14,10 @@ from pathlib import Path
 import pytest
 
 from kvferry.cli import main
+from kvferry.cli.checks import network
 from kvferry.config import Common, RouterConfig
 from kvferry.errors import ConfigError
+from kvferry.kvstore.directory.redis_url import require_protected_redis
 from kvferry.router import credentials as router_credentials
 from kvferry.router.credentials import RouterCredentials
 from kvferry.security import PeerRole, get_credentials, list_warnings
@@ -23,6 +26,7 @@ from kvferry.security.members import configure_member
 from kvferry.security.state import StateDirectory
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port
+from tests.kvstore.directory.redis_rig import SingleRig
 from tests.support.credentials import restoring_credentials
 from tests.support.preloading import preload_router, preload_sidecar
 
@@ -110,14 +114,14 @@ async def test_routers_on_redis_share_their_hosts_join_port(tmp_path: Path, monk
 )
 def test_redis_on_a_tcp_port_needs_a_password(url, monkeypatch):
     with pytest.raises(ConfigError, match=r"has no password.*KVFERRY_INSECURE=1"):
-        router_credentials.require_protected_redis(url)
+        require_protected_redis(url)
     monkeypatch.setenv("KVFERRY_INSECURE", "1")
-    router_credentials.require_protected_redis(url)
+    require_protected_redis(url)
 
 
 @pytest.mark.parametrize("url", ["redis://:a@redis", "redis://redis?password_file=f", "unix:///redis.sock"])
 def test_redis_on_a_unix_socket_or_with_a_password_is_accepted(url):
-    assert router_credentials.require_protected_redis(url) is None
+    assert require_protected_redis(url) is None
 
 
 def test_router_with_an_open_redis_exits_and_names_the_cause():
@@ -125,6 +129,18 @@ def test_router_with_an_open_redis_exits_and_names_the_cause():
     result = subprocess.run([sys.executable, "-m", "kvferry.cli", "router", *flags], capture_output=True, text=True, check=False)
     assert result.returncode == 2
     assert "has no password" in result.stderr
+    assert "password_file=PATH" in result.stderr
+
+
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@pytest.mark.parametrize("password", ["", "secret"])
+def test_doctor_fails_on_a_redis_url_without_a_password_and_names_the_remedy(tmp_path, password):
+    with contextlib.ExitStack() as stack:
+        rig = SingleRig(tmp_path, stack)
+        rig.data[0].ask("CONFIG", "SET", "requirepass", password)
+        row = network.directory(f"{rig.url}?socket_timeout=30")
+    assert row.prevents_serving
+    assert "password_file=PATH" in row.hint
 
 
 async def test_state_directory_works_after_the_clock_was_a_week_ahead_at_its_creation(tmp_path, monkeypatch):

@@ -15,12 +15,14 @@ from pathlib import Path
 import pytest
 
 from kvferry.cli import main
+from kvferry.cli.checks import network
 from kvferry.config import RouterConfig
 from kvferry.config.common import Common
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.router.api.joins import serve_joins
 from kvferry.router.credentials import RouterCredentials, choose_join_listen
 from kvferry.security import PeerRole, get_credentials, joining
+from kvferry.security.credentials import install
 from kvferry.security.issuer import Issuer
 from kvferry.security.local_routers import LocalRouter, choose_router, identify_network, list_routers, publish_router
 from kvferry.security.members import configure_member
@@ -144,6 +146,12 @@ async def test_sidecar_joins_through_its_directorys_host_if_the_tokens_address_i
     async with asyncio.timeout(30):
         await configure_member(None, "127.0.0.1:7000")
     assert get_credentials().get().principal.roles == {PeerRole.SIDECAR}
+
+
+async def test_tokens_port_in_place_of_the_directory_is_named(token):
+    install(await join(token))
+    row = await asyncio.to_thread(network.directory, token.routers[0])
+    assert "--directory-listen" in row.hint
 
 
 async def test_state_directory_that_is_lost_under_a_running_router_is_named(token, state):

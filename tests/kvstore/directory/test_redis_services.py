@@ -113,6 +113,7 @@ async def examine(url):
 
 
 @pytest.mark.parametrize("num_servers", [1, 2], ids=["hash slots", "redirections"])
+@pytest.mark.usefixtures("plaintext")  # Its Redis has no password.
 async def test_plain_url_works_with_a_server_that_enforces_hash_slots(num_servers, tmp_path, stack):
     for server in await start_cluster(tmp_path, stack, num_servers):
         url = f"redis://127.0.0.1:{server.port}?socket_timeout=30"
@@ -120,6 +121,7 @@ async def test_plain_url_works_with_a_server_that_enforces_hash_slots(num_server
         assert (await examine(url)).state is CheckState.OK
 
 
+@pytest.mark.usefixtures("plaintext")  # Its Redis has no password.
 async def test_proxy_that_shards_scripts_by_their_first_key_and_disconnects_on_other_commands_works(server):
     async def forward(reader, writer):
         replies, upstream = await asyncio.open_connection("127.0.0.1", server.port)
