@@ -60,6 +60,7 @@ class OfferTable:
         # Records the GPU-to-GPU transports (RDMA, NIXL) by which peers can read the rank's KV cache. There is one entry for each
         # separately exported set of cache arrays. An ordinary cache has only entry 0.
         self.exposed: dict[int, m.Exposed] = {}
+        self._address = address
         self._block_tokens = layout.block_tokens
         self._outbox = Outbox(respond)
         self._names = Names()

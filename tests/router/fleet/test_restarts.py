@@ -68,7 +68,9 @@ async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(los
         await wait_for_polls(routers)
         await fleet.announce("d1")
         await wait_for_polls(routers)
-        assert [each.router.cluster.gate.controller.num_decode_instances for each in routers] == [2, 2]
+        for router in routers:
+            records = router.router.cluster.registry.records.values()
+            assert sum(each.instance.role.decodes for each in records) == 2
         assert await route(fleet) == {"p"}
         assert "kvferry_directory_up 1.0" in await routers[0].metrics()
 
