@@ -120,6 +120,11 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             return await self._relay_decode(self._build_decode_body())
         except EngineCrashedError as crash:
             raise await self._report_crash(Part.DECODE, crash) from None
+        except Exception:
+            # A resumed attempt cannot tell the usage of the client's prompt, and the end of this one cancels its prefill.
+            if self._prefill_progress.is_awaited and not self._is_resumed and self._request.recording.count_output():
+                await self._prefill_progress.wait()
+            raise
 
     async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:
         if isinstance(error, RolloutError):  # The engine has refused the chosen data-parallel rank within a stream.

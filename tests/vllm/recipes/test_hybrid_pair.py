@@ -13,6 +13,7 @@ import pytest_asyncio
 from playwright.sync_api import expect
 
 from kvferry.router.backends.vllm import monitor
+from kvferry.router.backends.vllm.attempt import VllmAttempt
 from kvferry.router.backends.vllm.scraping import SELECTION_PATH
 from tests.fakes import cluster
 from tests.fakes.agent_streams import FEW_LETTERS, SAMPLED, approximate, build_case, check_cuts, cutting
@@ -167,6 +168,21 @@ async def test_tool_call_json_schema_and_seeded_streams_resume_after_two_connect
         assert [num_cuts for num_cuts, _ in results] == [2] * len(names)
         assert "Lima" in str(results[0])
         assert 'why="stateful"' not in await router.metrics()
+
+
+@pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
+async def test_stream_that_is_cut_before_its_prefills_response_keeps_that_usage(pair, monkeypatch):
+    send = VllmAttempt._open
+
+    async def respond_late(attempt, name, *arguments, **options):
+        response = await send(attempt, name, *arguments, **options)
+        if name == str(pair.prefill.url):
+            await asyncio.sleep(4)
+        return response
+
+    async with cutting(pair.prefill.url, pair.decode.url) as (router, cutter):
+        monkeypatch.setattr(VllmAttempt, "_open", respond_late)
+        await check_cuts(router.url, cutter, CASES["tools on /v1/responses"], [(6,)])
 
 
 @pytest.mark.vllm_ci
