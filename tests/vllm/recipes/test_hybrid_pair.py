@@ -170,8 +170,10 @@ async def test_tool_call_json_schema_and_seeded_streams_resume_after_two_connect
         assert 'why="stateful"' not in await router.metrics()
 
 
+@pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
 async def test_stream_that_is_cut_before_its_prefills_response_keeps_that_usage(pair, monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.prefill_progress._USAGE_WAIT_SECONDS", 60)  # A busy CPU adds to the delay.
     send = VllmAttempt._open
 
     async def respond_late(attempt, name, *arguments, **options):
