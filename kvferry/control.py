@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from kvferry.common.protocol.generation import SamplingParams, Token
-from kvferry.handoff import HandoffReport, Ticket
+from kvferry.handoff import Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
 from kvferry.layout import Layout
 from kvferry.node import NodeInfo
@@ -20,7 +19,6 @@ __all__ = [
     "AwaitGrant",
     "CopyProgress",
     "CopyPrompt",
-    "DecodeWork",
     "Drain",
     "DrainProgress",
     "Empty",
@@ -38,9 +36,6 @@ __all__ = [
     "PinPrompt",
     "PoolPurpose",
     "Prefetch",
-    "PrefillOutput",
-    "PrefillWork",
-    "PromptKeys",
     "PushOpen",
     "RankPools",
     "Receive",
@@ -220,6 +215,7 @@ class OpenRank:
         store_obstacle: Why the engine cannot use a store, if it cannot.
         pci_address: The address of the rank's GPU, whose NUMA node its pools prefer.
         is_store_block_major: Whether every rank accesses all of the shared store pool, instead of a part of its own.
+        url: Where routers reach the engine, if it knows that. The sidecar's ``--engine-url`` takes precedence.
     """
 
     kind: str
@@ -234,6 +230,7 @@ class OpenRank:
     store_obstacle: str = ""
     pci_address: str = ""
     is_store_block_major: bool = False
+    url: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,6 +262,7 @@ class OpenPool:
     """Asks a sidecar for one pool of a client. A weights pool grows to ``min_bytes``.
 
     A store pool can be shared by ``num_ranks`` ranks, which all pass the number of the first rank. With 0, it is not shared.
+    If the store ``is_required``, a sidecar without ``--store-bytes`` creates one of ``--pool-bytes``.
     """
 
     purpose: PoolPurpose
@@ -272,6 +270,7 @@ class OpenPool:
     rank: int
     min_bytes: int = 0
     num_ranks: int = 0
+    is_required: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -466,56 +465,6 @@ class Piece:
     first_unit: int
     unit_step: int
     num_units: int
-
-
-@dataclass(frozen=True, slots=True)
-class PrefillWork:
-    """A prefill request to a worker.
-
-    Attributes:
-        ticket: Where to send the KV, or None if no decode follows.
-        fingerprint: The model that the tokens are meant for. None accepts whichever model the worker serves.
-        skip_peer_fetch: The router chose to recompute whatever this host does not store.
-    """
-
-    request: RequestId
-    namespace: Namespace
-    token_ids: tuple[int, ...]
-    sampling: SamplingParams
-    ticket: Ticket | None
-    fingerprint: Fingerprint | None = None
-    skip_peer_fetch: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class PrefillOutput:
-    """An item of the prefill response stream: the first token, followed by the hand-off report."""
-
-    output: Token | HandoffReport
-    cached_tokens: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class DecodeWork:
-    """A decode request to a worker. ``token_ids`` is the prompt followed by the token that prefill generated."""
-
-    request: RequestId
-    namespace: Namespace
-    token_ids: tuple[int, ...]
-    prompt_tokens: int
-    sampling: SamplingParams
-    grant: GrantId
-    epoch: Epoch
-
-
-@dataclass(frozen=True, slots=True)
-class PromptKeys:
-    """Asks for the block keys of a recent request's prompt under the given namespace, fingerprint and block size."""
-
-    request: RequestId
-    namespace: Namespace
-    fingerprint: Fingerprint
-    block_tokens: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -1037,6 +1037,7 @@ class OpenPoolRequest(_message.Message):
     RANK_FIELD_NUMBER: _builtins.int
     MIN_BYTES_FIELD_NUMBER: _builtins.int
     NUM_RANKS_FIELD_NUMBER: _builtins.int
+    IS_REQUIRED_FIELD_NUMBER: _builtins.int
     purpose: Global___PoolPurpose.ValueType
     local_rank: _builtins.int
     """The client's index among those that share this sidecar."""
@@ -1045,6 +1046,8 @@ class OpenPoolRequest(_message.Message):
     """The size to which a weights pool grows at the next Attach. Growing empties it."""
     num_ranks: _builtins.int
     """Number of ranks that share this store pool, which gets --store-bytes for each. They all name the first. 0 means 1."""
+    is_required: _builtins.bool
+    """A sidecar without --store-bytes creates a store of --pool-bytes, instead of refusing."""
     def __init__(
         self,
         *,
@@ -1053,10 +1056,11 @@ class OpenPoolRequest(_message.Message):
         rank: _builtins.int = ...,
         min_bytes: _builtins.int = ...,
         num_ranks: _builtins.int = ...,
+        is_required: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_rank", b"local_rank", "min_bytes", b"min_bytes", "num_ranks", b"num_ranks", "purpose", b"purpose", "rank", b"rank"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_required", b"is_required", "local_rank", b"local_rank", "min_bytes", b"min_bytes", "num_ranks", b"num_ranks", "purpose", b"purpose", "rank", b"rank"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1349,6 +1353,7 @@ class OpenRankRequest(_message.Message):
     STORE_OBSTACLE_FIELD_NUMBER: _builtins.int
     PCI_ADDRESS_FIELD_NUMBER: _builtins.int
     IS_STORE_BLOCK_MAJOR_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The engine's protocol, such as "vllm"."""
     local_rank: _builtins.int
@@ -1369,6 +1374,8 @@ class OpenRankRequest(_message.Message):
     """The address of the rank's GPU, such as 0000:1b:00.0. The rank's pools prefer the memory of its NUMA node."""
     is_store_block_major: _builtins.bool
     """Every rank accesses all of the shared store pool, as with MLA, instead of a part of its own."""
+    url: _builtins.str
+    """Where routers reach the engine, if it knows that. --engine-url takes precedence."""
     def __init__(
         self,
         *,
@@ -1384,10 +1391,11 @@ class OpenRankRequest(_message.Message):
         store_obstacle: _builtins.str = ...,
         pci_address: _builtins.str = ...,
         is_store_block_major: _builtins.bool = ...,
+        url: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "tp_size", b"tp_size", "url", b"url", "wants_store", b"wants_store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

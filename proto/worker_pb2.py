@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvferry.proto import types_pb2 as kvferry_dot_proto_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akvferry/proto/worker.proto\x12\nkvferry.v1\x1a\x19kvferry/proto/types.proto\"$\n\x11GetHandoffRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\"?\n\x12GetHandoffResponse\x12)\n\x06report\x18\x01 \x01(\x0b\x32\x19.kvferry.v1.HandoffReport\"!\n\x0e\x44\x65\x63lineRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\"\x11\n\x0f\x44\x65\x63lineResponse\"$\n\x11\x41waitStartRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\"\x14\n\x12\x41waitStartResponse\"\x16\n\x14LocateChannelRequest\"M\n\x15LocateChannelResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12#\n\x05pools\x18\x02 \x03(\x0b\x32\x14.kvferry.v1.RankPool\"q\n\x08RankPool\x12\x1e\n\x04role\x18\x01 \x01(\x0e\x32\x10.kvferry.v1.Role\x12!\n\x05\x61rena\x18\x02 \x01(\x0b\x32\x12.kvferry.v1.Ticket\x12\"\n\x06\x64\x65vice\x18\x03 \x01(\x0b\x32\x12.kvferry.v1.Ticket\"~\n\x14GetPromptKeysRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12,\n\x0b\x66ingerprint\x18\x03 \x01(\x0b\x32\x17.kvferry.v1.Fingerprint\x12\x14\n\x0c\x62lock_tokens\x18\x04 \x01(\r\"%\n\x15GetPromptKeysResponse\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\"\xb7\x01\n\x08Sampling\x12\x13\n\x0btemperature\x18\x01 \x01(\x01\x12\r\n\x05top_p\x18\x02 \x01(\x01\x12\r\n\x05top_k\x18\x03 \x01(\r\x12\x0c\n\x04seed\x18\x04 \x01(\x04\x12\x12\n\nmax_tokens\x18\x05 \x01(\r\x12\x16\n\x0estop_token_ids\x18\x06 \x03(\r\x12\x12\n\nignore_eos\x18\x07 \x01(\x08\x12\x19\n\x0ctop_logprobs\x18\x08 \x01(\rH\x00\x88\x01\x01\x42\x0f\n\r_top_logprobs\"1\n\x0cTokenLogprob\x12\x10\n\x08token_id\x18\x01 \x01(\r\x12\x0f\n\x07logprob\x18\x02 \x01(\x01\"\x8c\x01\n\x05Token\x12\x10\n\x08token_id\x18\x01 \x01(\r\x12\x14\n\x07logprob\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12%\n\x03top\x18\x03 \x03(\x0b\x32\x18.kvferry.v1.TokenLogprob\x12(\n\x06\x66inish\x18\x04 \x01(\x0e\x32\x18.kvferry.v1.FinishReasonB\n\n\x08_logprob\"\xda\x01\n\x0ePrefillRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x11\n\ttoken_ids\x18\x03 \x03(\r\x12&\n\x08sampling\x18\x04 \x01(\x0b\x32\x14.kvferry.v1.Sampling\x12\"\n\x06ticket\x18\x05 \x01(\x0b\x32\x12.kvferry.v1.Ticket\x12,\n\x0b\x66ingerprint\x18\x06 \x01(\x0b\x32\x17.kvferry.v1.Fingerprint\x12\x17\n\x0fskip_peer_fetch\x18\x07 \x01(\x08\"\x81\x01\n\x0fPrefillResponse\x12\"\n\x05token\x18\x01 \x01(\x0b\x32\x11.kvferry.v1.TokenH\x00\x12+\n\x06report\x18\x02 \x01(\x0b\x32\x19.kvferry.v1.HandoffReportH\x00\x12\x15\n\rcached_tokens\x18\x03 \x01(\rB\x06\n\x04\x62ody\"\xa3\x01\n\rDecodeRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x11\n\ttoken_ids\x18\x03 \x03(\r\x12\x15\n\rprompt_tokens\x18\x04 \x01(\r\x12&\n\x08sampling\x18\x05 \x01(\x0b\x32\x14.kvferry.v1.Sampling\x12\r\n\x05grant\x18\x06 \x01(\x04\x12\r\n\x05\x65poch\x18\x07 \x01(\r\"2\n\x0e\x44\x65\x63odeResponse\x12 \n\x05token\x18\x01 \x01(\x0b\x32\x11.kvferry.v1.Token\"\x10\n\x0eGetLoadRequest\"3\n\x0fGetLoadResponse\x12\x0f\n\x07running\x18\x01 \x01(\r\x12\x0f\n\x07waiting\x18\x02 \x01(\r*_\n\x0c\x46inishReason\x12\x1d\n\x19\x46INISH_REASON_UNSPECIFIED\x10\x00\x12\x16\n\x12\x46INISH_REASON_STOP\x10\x01\x12\x18\n\x14\x46INISH_REASON_LENGTH\x10\x02\x32\xb2\x02\n\rWorkerService\x12\x44\n\x07Prefill\x12\x1a.kvferry.v1.PrefillRequest\x1a\x1b.kvferry.v1.PrefillResponse0\x01\x12\x41\n\x06\x44\x65\x63ode\x12\x19.kvferry.v1.DecodeRequest\x1a\x1a.kvferry.v1.DecodeResponse0\x01\x12\x42\n\x07GetLoad\x12\x1a.kvferry.v1.GetLoadRequest\x1a\x1b.kvferry.v1.GetLoadResponse\x12T\n\rGetPromptKeys\x12 .kvferry.v1.GetPromptKeysRequest\x1a!.kvferry.v1.GetPromptKeysResponse2\xc6\x02\n\x10\x43onnectorService\x12\x42\n\x07\x44\x65\x63line\x12\x1a.kvferry.v1.DeclineRequest\x1a\x1b.kvferry.v1.DeclineResponse\x12K\n\nGetHandoff\x12\x1d.kvferry.v1.GetHandoffRequest\x1a\x1e.kvferry.v1.GetHandoffResponse\x12K\n\nAwaitStart\x12\x1d.kvferry.v1.AwaitStartRequest\x1a\x1e.kvferry.v1.AwaitStartResponse\x12T\n\rLocateChannel\x12 .kvferry.v1.LocateChannelRequest\x1a!.kvferry.v1.LocateChannelResponseB\"\n\nkvferry.v1Z\x14kvferry/v1;kvferryv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akvferry/proto/worker.proto\x12\nkvferry.v1\x1a\x19kvferry/proto/types.proto\"$\n\x11GetHandoffRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\"?\n\x12GetHandoffResponse\x12)\n\x06report\x18\x01 \x01(\x0b\x32\x19.kvferry.v1.HandoffReport\"!\n\x0e\x44\x65\x63lineRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\"\x11\n\x0f\x44\x65\x63lineResponse\"$\n\x11\x41waitStartRequest\x12\x0f\n\x07request\x18\x01 \x01(\t\"\x14\n\x12\x41waitStartResponse\"\x16\n\x14LocateChannelRequest\"M\n\x15LocateChannelResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12#\n\x05pools\x18\x02 \x03(\x0b\x32\x14.kvferry.v1.RankPool\"q\n\x08RankPool\x12\x1e\n\x04role\x18\x01 \x01(\x0e\x32\x10.kvferry.v1.Role\x12!\n\x05\x61rena\x18\x02 \x01(\x0b\x32\x12.kvferry.v1.Ticket\x12\"\n\x06\x64\x65vice\x18\x03 \x01(\x0b\x32\x12.kvferry.v1.Ticket\"\x10\n\x0eGetLoadRequest\"3\n\x0fGetLoadResponse\x12\x0f\n\x07running\x18\x01 \x01(\r\x12\x0f\n\x07waiting\x18\x02 \x01(\r2S\n\rWorkerService\x12\x42\n\x07GetLoad\x12\x1a.kvferry.v1.GetLoadRequest\x1a\x1b.kvferry.v1.GetLoadResponse2\xc6\x02\n\x10\x43onnectorService\x12\x42\n\x07\x44\x65\x63line\x12\x1a.kvferry.v1.DeclineRequest\x1a\x1b.kvferry.v1.DeclineResponse\x12K\n\nGetHandoff\x12\x1d.kvferry.v1.GetHandoffRequest\x1a\x1e.kvferry.v1.GetHandoffResponse\x12K\n\nAwaitStart\x12\x1d.kvferry.v1.AwaitStartRequest\x1a\x1e.kvferry.v1.AwaitStartResponse\x12T\n\rLocateChannel\x12 .kvferry.v1.LocateChannelRequest\x1a!.kvferry.v1.LocateChannelResponseB\"\n\nkvferry.v1Z\x14kvferry/v1;kvferryv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,8 +33,6 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvferry.proto.worker_pb2', 
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nkvferry.v1Z\024kvferry/v1;kvferryv1'
-  _globals['_FINISHREASON']._serialized_start=1693
-  _globals['_FINISHREASON']._serialized_end=1788
   _globals['_GETHANDOFFREQUEST']._serialized_start=69
   _globals['_GETHANDOFFREQUEST']._serialized_end=105
   _globals['_GETHANDOFFRESPONSE']._serialized_start=107
@@ -53,30 +51,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOCATECHANNELRESPONSE']._serialized_end=387
   _globals['_RANKPOOL']._serialized_start=389
   _globals['_RANKPOOL']._serialized_end=502
-  _globals['_GETPROMPTKEYSREQUEST']._serialized_start=504
-  _globals['_GETPROMPTKEYSREQUEST']._serialized_end=630
-  _globals['_GETPROMPTKEYSRESPONSE']._serialized_start=632
-  _globals['_GETPROMPTKEYSRESPONSE']._serialized_end=669
-  _globals['_SAMPLING']._serialized_start=672
-  _globals['_SAMPLING']._serialized_end=855
-  _globals['_TOKENLOGPROB']._serialized_start=857
-  _globals['_TOKENLOGPROB']._serialized_end=906
-  _globals['_TOKEN']._serialized_start=909
-  _globals['_TOKEN']._serialized_end=1049
-  _globals['_PREFILLREQUEST']._serialized_start=1052
-  _globals['_PREFILLREQUEST']._serialized_end=1270
-  _globals['_PREFILLRESPONSE']._serialized_start=1273
-  _globals['_PREFILLRESPONSE']._serialized_end=1402
-  _globals['_DECODEREQUEST']._serialized_start=1405
-  _globals['_DECODEREQUEST']._serialized_end=1568
-  _globals['_DECODERESPONSE']._serialized_start=1570
-  _globals['_DECODERESPONSE']._serialized_end=1620
-  _globals['_GETLOADREQUEST']._serialized_start=1622
-  _globals['_GETLOADREQUEST']._serialized_end=1638
-  _globals['_GETLOADRESPONSE']._serialized_start=1640
-  _globals['_GETLOADRESPONSE']._serialized_end=1691
-  _globals['_WORKERSERVICE']._serialized_start=1791
-  _globals['_WORKERSERVICE']._serialized_end=2097
-  _globals['_CONNECTORSERVICE']._serialized_start=2100
-  _globals['_CONNECTORSERVICE']._serialized_end=2426
+  _globals['_GETLOADREQUEST']._serialized_start=504
+  _globals['_GETLOADREQUEST']._serialized_end=520
+  _globals['_GETLOADRESPONSE']._serialized_start=522
+  _globals['_GETLOADRESPONSE']._serialized_end=573
+  _globals['_WORKERSERVICE']._serialized_start=575
+  _globals['_WORKERSERVICE']._serialized_end=658
+  _globals['_CONNECTORSERVICE']._serialized_start=661
+  _globals['_CONNECTORSERVICE']._serialized_end=987
 # @@protoc_insertion_point(module_scope)

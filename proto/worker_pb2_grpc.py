@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class WorkerServiceStub(object):
-    """The reference engine's API for routers. A call's deadline is the request's, and cancellation aborts the request.
+    """What an engine's rank serves to its sidecar.
     """
 
     def __init__(self, channel):
@@ -35,45 +35,16 @@ class WorkerServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.Prefill = channel.unary_stream(
-                '/kvferry.v1.WorkerService/Prefill',
-                request_serializer=kvferry_dot_proto_dot_worker__pb2.PrefillRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_worker__pb2.PrefillResponse.FromString,
-                _registered_method=True)
-        self.Decode = channel.unary_stream(
-                '/kvferry.v1.WorkerService/Decode',
-                request_serializer=kvferry_dot_proto_dot_worker__pb2.DecodeRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_worker__pb2.DecodeResponse.FromString,
-                _registered_method=True)
         self.GetLoad = channel.unary_unary(
                 '/kvferry.v1.WorkerService/GetLoad',
                 request_serializer=kvferry_dot_proto_dot_worker__pb2.GetLoadRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_worker__pb2.GetLoadResponse.FromString,
                 _registered_method=True)
-        self.GetPromptKeys = channel.unary_unary(
-                '/kvferry.v1.WorkerService/GetPromptKeys',
-                request_serializer=kvferry_dot_proto_dot_worker__pb2.GetPromptKeysRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_worker__pb2.GetPromptKeysResponse.FromString,
-                _registered_method=True)
 
 
 class WorkerServiceServicer(object):
-    """The reference engine's API for routers. A call's deadline is the request's, and cancellation aborts the request.
+    """What an engine's rank serves to its sidecar.
     """
-
-    def Prefill(self, request, context):
-        """Run prefill and sample the first token. With a ticket, also hand off the KV. Streams the token, then the hand-off report.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Decode(self, request, context):
-        """Wait for the KV of a prompt and generate from it, starting after the first token.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
 
     def GetLoad(self, request, context):
         """Return the queue lengths.
@@ -82,35 +53,13 @@ class WorkerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetPromptKeys(self, request, context):
-        """Return the block keys of a recent prompt under a given namespace, fingerprint and block size, to diagnose cache misses.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_WorkerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Prefill': grpc.unary_stream_rpc_method_handler(
-                    servicer.Prefill,
-                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.PrefillRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_worker__pb2.PrefillResponse.SerializeToString,
-            ),
-            'Decode': grpc.unary_stream_rpc_method_handler(
-                    servicer.Decode,
-                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.DecodeRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_worker__pb2.DecodeResponse.SerializeToString,
-            ),
             'GetLoad': grpc.unary_unary_rpc_method_handler(
                     servicer.GetLoad,
                     request_deserializer=kvferry_dot_proto_dot_worker__pb2.GetLoadRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_worker__pb2.GetLoadResponse.SerializeToString,
-            ),
-            'GetPromptKeys': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetPromptKeys,
-                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.GetPromptKeysRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_worker__pb2.GetPromptKeysResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -121,62 +70,8 @@ def add_WorkerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class WorkerService(object):
-    """The reference engine's API for routers. A call's deadline is the request's, and cancellation aborts the request.
+    """What an engine's rank serves to its sidecar.
     """
-
-    @staticmethod
-    def Prefill(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/kvferry.v1.WorkerService/Prefill',
-            kvferry_dot_proto_dot_worker__pb2.PrefillRequest.SerializeToString,
-            kvferry_dot_proto_dot_worker__pb2.PrefillResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Decode(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/kvferry.v1.WorkerService/Decode',
-            kvferry_dot_proto_dot_worker__pb2.DecodeRequest.SerializeToString,
-            kvferry_dot_proto_dot_worker__pb2.DecodeResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
 
     @staticmethod
     def GetLoad(request,
@@ -195,33 +90,6 @@ class WorkerService(object):
             '/kvferry.v1.WorkerService/GetLoad',
             kvferry_dot_proto_dot_worker__pb2.GetLoadRequest.SerializeToString,
             kvferry_dot_proto_dot_worker__pb2.GetLoadResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetPromptKeys(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.WorkerService/GetPromptKeys',
-            kvferry_dot_proto_dot_worker__pb2.GetPromptKeysRequest.SerializeToString,
-            kvferry_dot_proto_dot_worker__pb2.GetPromptKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

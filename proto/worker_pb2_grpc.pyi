@@ -27,53 +27,25 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class WorkerServiceStub:
-    """The reference engine's API for routers. A call's deadline is the request's, and cancellation aborts the request."""
+    """What an engine's rank serves to its sidecar."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> WorkerServiceAsyncStub: ...
-    Prefill: _grpc.UnaryStreamMultiCallable[_worker_pb2.PrefillRequest, _worker_pb2.PrefillResponse]
-    """Run prefill and sample the first token. With a ticket, also hand off the KV. Streams the token, then the hand-off report."""
-    Decode: _grpc.UnaryStreamMultiCallable[_worker_pb2.DecodeRequest, _worker_pb2.DecodeResponse]
-    """Wait for the KV of a prompt and generate from it, starting after the first token."""
     GetLoad: _grpc.UnaryUnaryMultiCallable[_worker_pb2.GetLoadRequest, _worker_pb2.GetLoadResponse]
     """Return the queue lengths."""
-    GetPromptKeys: _grpc.UnaryUnaryMultiCallable[_worker_pb2.GetPromptKeysRequest, _worker_pb2.GetPromptKeysResponse]
-    """Return the block keys of a recent prompt under a given namespace, fingerprint and block size, to diagnose cache misses."""
 
 @_typing.type_check_only
 class WorkerServiceAsyncStub(WorkerServiceStub):
-    """The reference engine's API for routers. A call's deadline is the request's, and cancellation aborts the request."""
+    """What an engine's rank serves to its sidecar."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Prefill: _aio.UnaryStreamMultiCallable[_worker_pb2.PrefillRequest, _worker_pb2.PrefillResponse]  # type: ignore[assignment]
-    """Run prefill and sample the first token. With a ticket, also hand off the KV. Streams the token, then the hand-off report."""
-    Decode: _aio.UnaryStreamMultiCallable[_worker_pb2.DecodeRequest, _worker_pb2.DecodeResponse]  # type: ignore[assignment]
-    """Wait for the KV of a prompt and generate from it, starting after the first token."""
     GetLoad: _aio.UnaryUnaryMultiCallable[_worker_pb2.GetLoadRequest, _worker_pb2.GetLoadResponse]  # type: ignore[assignment]
     """Return the queue lengths."""
-    GetPromptKeys: _aio.UnaryUnaryMultiCallable[_worker_pb2.GetPromptKeysRequest, _worker_pb2.GetPromptKeysResponse]  # type: ignore[assignment]
-    """Return the block keys of a recent prompt under a given namespace, fingerprint and block size, to diagnose cache misses."""
 
 class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
-    """The reference engine's API for routers. A call's deadline is the request's, and cancellation aborts the request."""
-
-    @_abc_1.abstractmethod
-    def Prefill(
-        self,
-        request: _worker_pb2.PrefillRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_worker_pb2.PrefillResponse], _abc.AsyncIterator[_worker_pb2.PrefillResponse]]:
-        """Run prefill and sample the first token. With a ticket, also hand off the KV. Streams the token, then the hand-off report."""
-
-    @_abc_1.abstractmethod
-    def Decode(
-        self,
-        request: _worker_pb2.DecodeRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_worker_pb2.DecodeResponse], _abc.AsyncIterator[_worker_pb2.DecodeResponse]]:
-        """Wait for the KV of a prompt and generate from it, starting after the first token."""
+    """What an engine's rank serves to its sidecar."""
 
     @_abc_1.abstractmethod
     def GetLoad(
@@ -82,14 +54,6 @@ class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.GetLoadResponse, _abc.Awaitable[_worker_pb2.GetLoadResponse]]:
         """Return the queue lengths."""
-
-    @_abc_1.abstractmethod
-    def GetPromptKeys(
-        self,
-        request: _worker_pb2.GetPromptKeysRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_worker_pb2.GetPromptKeysResponse, _abc.Awaitable[_worker_pb2.GetPromptKeysResponse]]:
-        """Return the block keys of a recent prompt under a given namespace, fingerprint and block size, to diagnose cache misses."""
 
 def add_WorkerServiceServicer_to_server(servicer: WorkerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -73,6 +73,7 @@ class Router:
         )
         self.backend.vllm.misses.history = self._prompts.history
         self.backend.sglang.misses.history = self._prompts.history
+        self.backend.reference.misses.history = self._prompts.history
         self._admission = Admission(
             config,
             catalog=self.cluster.catalog,

@@ -29,14 +29,14 @@ class WorkerConfig(MtlsOptions):
     model: str = model_name_option()
     socket_dir: Path = cluster_option(MISSING, "The --socket-dir of this worker's sidecar.", metavar="DIR")
     listen: str = network_option(
-        "127.0.0.1:0", "Address of the worker's gRPC API. Port 0 selects a free port.", values.parse_target
+        "127.0.0.1:0", "Address of the worker's HTTP API, for routers. Port 0 selects a free port.", values.parse_address
     )
     advertise: str = advertise_option()
     threads: int = model_option(
         1, "Number of PyTorch threads. More than one helps only if the host has idle cores.", positive=True
     )
     dtype: str = dtype_option()
-    block_tokens: int = model_option(16, "Tokens per KV block.", positive=True)
+    block_tokens: int = model_option(16, "Tokens per block in the KV store.", positive=True)
     chunk_tokens: int = chunk_tokens_option()
     max_sequences: int = model_option(64, "Maximum number of sequences per step.", positive=True)
     context: int = context_option()
@@ -44,5 +44,3 @@ class WorkerConfig(MtlsOptions):
     def warnings(self) -> Iterator[str]:
         if self.role is Role.STORE:
             yield "a worker with --role store serves no requests"
-        if self.listen.startswith("unix:"):
-            yield from self._ignored("when --listen is a Unix socket", "advertise")

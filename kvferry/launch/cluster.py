@@ -23,7 +23,7 @@ from kvferry.common.children import signal_child
 from kvferry.common.installation import build_module_command
 from kvferry.common.options import environment_of_children, to_arguments
 from kvferry.common.waiting import shield
-from kvferry.config import DaemonConfig, RouterConfig, UpConfig, WorkerConfig
+from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig, RouterConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.progress import extend_wait
 from kvferry.launch.leftovers import end_group, redirect_temp_files
@@ -78,18 +78,16 @@ def processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> li
     ):
         for number in range(count):
             node = f"{role.value}-{number}"
-            specs += [daemon_of(config, node, role, run_dir), _worker_of(config, node, role, block_tokens, run_dir, model_dir)]
+            daemon = configure_daemon(config, node, role, run_dir)
+            daemon = replace(daemon, store_bytes=config.pool_bytes, pool_bytes=DEFAULT_POOL_BYTES)
+            specs.append(ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(daemon))))
+            specs.append(_worker_of(config, node, role, block_tokens, run_dir, model_dir))
     return specs
 
 
 def directory_of(run_dir: Path) -> str:
     """Return the address of the embedded directory of the cluster that runs in ``run_dir``."""
     return f"unix:{run_dir / _DIRECTORY_SOCKET}"
-
-
-def daemon_of(config: UpConfig, node: str, role: Role, run_dir: Path) -> ProcessSpec:
-    """Return the daemon process for one instance."""
-    return ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(configure_daemon(config, node, role, run_dir))))
 
 
 def configure_daemon(config: UpConfig, node: str, role: Role, run_dir: Path) -> DaemonConfig:

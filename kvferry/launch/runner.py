@@ -176,7 +176,7 @@ async def until_ready(url: str, show: Callable[[str], None], num_instances: int 
         if status == 200 and _all_healthy(ready := json.loads(body)) and len(ready.get("instances", ())) >= num_instances:
             _, models = await asyncio.to_thread(get, f"{url}/v1/models")
             return str(json.loads(models)["data"][0]["id"])
-        loading = f"loading the model and testing KV transfer between each pair{_format_problem(body)}"
+        loading = f"loading the model{_format_problem(body)}"
         show("starting the router" if status is None else loading)
         await asyncio.sleep(_POLL_SECONDS)
 

@@ -46,10 +46,7 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "LinkService/CloseProbe": (_SIDECAR,),
     "LinkService/OpenProbe": (_SIDECAR,),
     "LinkService/ReportLinks": (_ADMIN, _ROUTER),
-    "WorkerService/Decode": (_ROUTER,),
-    "WorkerService/GetLoad": (_ADMIN, _ROUTER),
-    "WorkerService/GetPromptKeys": (_ADMIN, _ROUTER),
-    "WorkerService/Prefill": (_ROUTER,),
+    "WorkerService": (),
 }
 """The roles that may call a method, or every method of a service."""
 

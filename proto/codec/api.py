@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from google.protobuf.message_factory import GetMessageClass
 
 from kvferry import control
-from kvferry.common.protocol.generation import Token, WorkerLoad
+from kvferry.common.protocol.generation import WorkerLoad
 from kvferry.common.protocol.pool_lists import ListPools, PoolList
 from kvferry.errors import Stage
 from kvferry.handoff import HandoffReport, Ticket
@@ -33,7 +33,6 @@ __all__ = [
     "COMMIT",
     "COPY_PROMPT",
     "DECLINE",
-    "DECODE",
     "DELETE_BLOCKS",
     "DRAIN",
     "EVICT_PROMPT",
@@ -43,7 +42,6 @@ __all__ = [
     "GET_HANDOFF",
     "GET_LOAD",
     "GET_LOOKUPS",
-    "GET_PROMPT_KEYS",
     "GET_STATUS",
     "LEASE",
     "LIST_NODES",
@@ -59,7 +57,6 @@ __all__ = [
     "OPEN_RANK",
     "PIN_PROMPT",
     "PREFETCH",
-    "PREFILL",
     "PROBE_BLOCKS",
     "PUSH",
     "RELEASE",
@@ -141,10 +138,7 @@ LOCATE_CHANNEL = _define(_CONNECTOR, "LocateChannel", control.Empty, str, Stage.
 LOCATE_POOLS = _define(_CONNECTOR, "LocateChannel", control.Empty, messages.POOLS, Stage.CONNECT)
 """The same method as LOCATE_CHANNEL, with all of its response. Only a caller that wants the pools decodes them."""
 
-PREFILL = _define(_WORKER, "Prefill", messages.PREFILL, messages.PREFILL_OUTPUT, Stage.PREFILL)
-DECODE = _define(_WORKER, "Decode", messages.DECODE, Token, Stage.DECODE)
 GET_LOAD = _define(_WORKER, "GetLoad", control.Empty, WorkerLoad)
-GET_PROMPT_KEYS = _define(_WORKER, "GetPromptKeys", messages.GET_PROMPT_KEYS, tuple[BlockKey, ...])
 
 ANNOUNCE = _define(_DIRECTORY, "Announce", messages.ANNOUNCE, control.Empty)
 WITHDRAW = _define(_DIRECTORY, "Withdraw", NodeAddress, control.Empty)

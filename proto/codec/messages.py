@@ -11,16 +11,15 @@ from dataclasses import replace
 from typing import Any
 
 from kvferry import control
-from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.errors import Stage, read_stage
-from kvferry.handoff import HandoffReport, RankPool
+from kvferry.handoff import RankPool
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.node import Holding, NodeInfo, ShardFormat, WorkerInfo
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
 from kvferry.proto.codec.derive import Wire, derive, register
 from kvferry.proto.codec.order import read_stamp
-from kvferry.proto.codec.shared import NODE_INFO, REPORT, WORKER_INFO, read_axis, read_keys, read_name, write_axis
+from kvferry.proto.codec.shared import NODE_INFO, WORKER_INFO, read_axis, read_keys, read_name, write_axis
 from kvferry.stored import Lookup, LookupPart, MissCount, MissReason, NamespaceUse
 
 MAX_STORE_RANKS = 256
@@ -107,12 +106,6 @@ register(
     )
 )
 register(derive(daemon_pb2.Lookup, Lookup, stage=lambda name: read_stage(name) or Stage.PREFILL))
-_CAN_SAMPLE = (
-    lambda m: not (m.max_tokens < 1 or m.temperature < 0) and 0 < m.top_p <= 1,
-    "sampling needs max_tokens >= 1, temperature >= 0 and top_p in (0, 1]",
-)
-SAMPLING = register(derive(worker_pb2.Sampling, SamplingParams, _CAN_SAMPLE))
-TOKEN = register(derive(worker_pb2.Token, Token))
 USE = register(derive(daemon_pb2.NamespaceUse, NamespaceUse))
 _SHARD = derive(daemon_pb2.ShardFormat, ShardFormat)
 _RANK_POOL = derive(worker_pb2.RankPool, RankPool)
@@ -197,36 +190,8 @@ COMMIT = derive(daemon_pb2.CommitRequest, control.Seal, omit=["after"], owner=re
 PROBE_BLOCKS = derive(daemon_pb2.ProbeBlocksRequest, tuple[BlockKey, ...], keys=read_keys)
 DELETE_BLOCKS = derive(daemon_pb2.DeleteBlocksRequest, tuple[BlockKey, ...], keys=read_keys)
 
-# ConnectorService and WorkerService
+# ConnectorService
 POOLS = Wire(worker_pb2.LocateChannelResponse, _write_pools, lambda m: (m.address, tuple(map(_RANK_POOL.read, m.pools))))
-PREFILL = derive(
-    worker_pb2.PrefillRequest,
-    control.PrefillWork,
-    (lambda m: m.request and m.token_ids, "a prefill needs a request ID and at least one token"),
-)
-PREFILL_OUTPUT = derive(
-    worker_pb2.PrefillResponse,
-    control.PrefillOutput,
-    (lambda m: m.HasField("body"), "a prefill response must contain a token or a report"),
-    encode={
-        "token": lambda value: TOKEN.write(value.output) if isinstance(value.output, Token) else None,
-        "report": lambda value: REPORT.write(value.output) if isinstance(value.output, HandoffReport) else None,
-    },
-    decode={"output": lambda m: TOKEN.read(m.token) if m.HasField("token") else REPORT.read(m.report)},
-)
-DECODE = derive(
-    worker_pb2.DecodeRequest,
-    control.DecodeWork,
-    (
-        lambda m: m.request and 0 < m.prompt_tokens < len(m.token_ids),
-        "a decode needs a request ID, a prompt and at least one generated token",
-    ),
-)
-GET_PROMPT_KEYS = derive(
-    worker_pb2.GetPromptKeysRequest,
-    control.PromptKeys,
-    (lambda m: m.request and m.block_tokens, "GetPromptKeys needs a request ID and a positive block size"),
-)
 
 # DirectoryService
 ANNOUNCE = derive(

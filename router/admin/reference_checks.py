@@ -7,12 +7,9 @@ tokens alone, and the log probabilities of both must agree.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from kvferry.clock import Clock
-from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.common.protocol.sketches import Outcome
 from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, KvferryError
@@ -23,13 +20,18 @@ from kvferry.router.admin.audits import can_hand_off, validate_abort
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.audit.engines import CALL_SECONDS
 from kvferry.router.audit.logprobs import MAX_DIFFERENCE, NUM_LOGPROBS, measure_difference
+from kvferry.router.backends.proxy.client import quote_response
+from kvferry.router.backends.proxy.marks import Mark
+from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.reference.backend import ReferenceBackend
-from kvferry.router.backends.reference.jobs import Job
-from kvferry.router.backends.reference.tokenizer import Tokenizers
-from kvferry.router.fleet.instances import REFERENCE, Instance, Pair
-from kvferry.router.fleet.registry import Registry
-from kvferry.types import PROBE_PREFIX
+from kvferry.router.backends.reference.monitor import Monitor
+from kvferry.router.backends.reference.request import ReferenceRequest
+from kvferry.router.fleet.instances import Instance, Pair
+from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import parse, write
 
+_PATH = "/v1/completions"
+_HEADERS = {"content-type": "application/json"}
 _SUPPORTED_FIELDS = ("instances", "token_ids", "model", "tenant", "abort_after_seconds", "report_coverage")
 _MIN_DTYPE_BYTES = 4
 
@@ -37,27 +39,27 @@ _MIN_DTYPE_BYTES = 4
 class ReferenceChecks:
     """Keeps no state between calls."""
 
-    def __init__(self, backend: ReferenceBackend, tokenizers: Tokenizers, *, clock: Clock, registry: Registry) -> None:
+    def __init__(self, backend: ReferenceBackend) -> None:
         self._backend = backend
-        self._tokenizers = tokenizers
-        self._clock = clock
-        self._registry = registry
 
     def serves(self, request: pb.AuditPromptRequest) -> bool:
         """Return whether the request names instances, and all of them run the reference engine."""
         names = {each.name for each in request.instances}
-        return bool(names) and names <= self._list_instances().keys()
+        return bool(names) and names <= self._list_monitors().keys()
 
     async def check(self, request: pb.AuditPromptRequest) -> pb.AuditPromptResponse:
         """Raises InvalidRequestError. A failure of an instance makes the outcome "untested" instead."""
-        known = self._list_instances()
-        instances = [known[each.name] for each in request.instances]
+        known = self._list_monitors()
+        monitors = [known[each.name] for each in request.instances]
+        instances = [each.instance for each in monitors]
         _validate(request, instances)
         tenant = Tenant.parse((), request.tenant, None)
         response = pb.AuditPromptResponse(outcome=Outcome.UNTESTED)
         if request.report_coverage:
             response.coverage.not_compared.append("the KV itself")
-        dtype = instances[0].worker.layout.dtype
+        layout = instances[0].kv_format.layout
+        assert layout is not None  # noqa: S101 - only a sidecar announces this engine
+        dtype = layout.dtype
         if dtype.itemsize < _MIN_DTYPE_BYTES:
             response.reason = f"rounding in {dtype.value} can hide wrong KV, so the reference engine needs --dtype float32"
             return response
@@ -66,47 +68,41 @@ class ReferenceChecks:
                 if request.token_ids:
                     await self._compare(Pair(*instances), request.token_ids, tenant.namespace, response)
                 else:
-                    response.engine.CopyFrom(await self._describe(instances[0]))
+                    response.engine.CopyFrom(self._describe(monitors[0], dtype.value))
         except TimeoutError:
             response.reason = "the request was aborted"
         except KvferryError as error:
             response.reason = redact(f"{error.what}: {error.why}".removesuffix(": "))
         return response
 
-    def _list_instances(self) -> dict[str, Instance]:
-        instances = (record.instance for record in self._registry.records.values())
-        return {each.label: each for each in instances if each.kv_format.engine == REFERENCE}
+    def _list_monitors(self) -> dict[str, Monitor]:
+        records = self._backend.registry.records
+        return {each.instance.label: each for name, each in self._backend.monitors.items() if name in records}
 
-    async def _describe(self, instance: Instance) -> pb.EngineDescription:
-        worker = instance.worker
-        text = await self._tokenizers.of(worker)
+    def _describe(self, monitor: Monitor, dtype: str) -> pb.EngineDescription:
         description = pb.EngineDescription(
-            block_tokens=worker.layout.block_tokens,
-            max_tokens=int(min(worker.context, Pair(instance, instance).max_tokens)),  # It may hand off to itself.
-            vocab_size=text.tokens,
+            block_tokens=monitor.health.block_tokens,
+            max_tokens=int(min(monitor.max_context_tokens, monitor.health.num_blocks * monitor.health.block_tokens)),
+            vocab_size=monitor.health.vocab_size,
             num_dp_ranks=1,
-            details={"dtype": worker.layout.dtype.value},
+            details={"dtype": dtype},
         )
-        for record in self._registry.records.values():
-            if record.is_ready and can_hand_off(Pair(instance, record.instance)):
+        for record in self._backend.registry.records.values():
+            if record.is_ready and can_hand_off(Pair(monitor.instance, record.instance)):
                 description.partners.append(record.instance.label)
         return description
 
     async def _compare(self, pair: Pair, prompt: Sequence[int], namespace: Namespace, response: pb.AuditPromptResponse) -> None:
-        started = self._clock.now()
-        output, report = await self._generate(pair, prompt, namespace, num_tokens=2)
-        response.seconds = self._clock.now() - started
-        if report is None or len(output) < 2:
+        clock = self._backend.clock
+        body = {"model": pair.model, "prompt": list(prompt), "max_tokens": 1, "temperature": 0, "logprobs": NUM_LOGPROBS}
+        started = clock.now()
+        served, report = await self._hand_off(pair, {**body, "cache_salt": namespace})
+        response.seconds = clock.now() - started
+        if report is None:
             response.reason = "the request ended without a hand-off"
             return
         _record_handoff(response, pair.decode, report)
-        first, served = output
-        # A request for one token stays on the prefill instance, and nothing is cached in a new namespace.
-        unused = Namespace(PROBE_PREFIX + secrets.token_hex(16))
-        [recomputed], _ = await self._generate(pair, (*prompt, first.token_id), unused, num_tokens=1)
-        if not (served.top and recomputed.top):
-            response.reason = "the engine returns no log probabilities"
-            return
+        recomputed = await self._recompute(pair.prefill, body)
         response.max_error = measure_difference(served, recomputed)
         if response.max_error <= MAX_DIFFERENCE:
             response.outcome = Outcome.RIGHT
@@ -117,27 +113,25 @@ class ReferenceChecks:
             f"{response.max_error:.2g} from a recomputation on {pair.prefill.label}; the limit is {MAX_DIFFERENCE}"
         )
 
-    async def _generate(
-        self, pair: Pair, prompt: Sequence[int], namespace: Namespace, *, num_tokens: int
-    ) -> tuple[list[Token], HandoffReport | None]:
-        now = self._clock.now()
-        # Sidecars keep no statistics of probes. The hand-off is not one, because they must treat it like a client's.
-        prefix = PROBE_PREFIX if namespace.startswith(PROBE_PREFIX) else "verify-"
-        job = Job(
-            id=prefix + secrets.token_hex(8),
-            model=pair.model,
-            namespace=namespace,
-            prompt=tuple(prompt),
-            sampling=SamplingParams(max_tokens=num_tokens, ignore_eos=True, top_logprobs=NUM_LOGPROBS),
-            stops=(),
-            streams=False,
-            arrived=now,
-            deadline=now + CALL_SECONDS,
-        )
-        run = self._backend.create_run(job, only=pair)
-        async with contextlib.aclosing(run.pieces()) as pieces:
-            output = [piece.token async for piece in pieces]
-        return output, run.stats.report
+    async def _hand_off(self, pair: Pair, body: Mapping[str, Any]) -> tuple[dict[str, float], HandoffReport | None]:
+        now = self._backend.clock.now()
+        call = Call(_PATH, _HEADERS, body, 0, audit=Mark("", {}, only=pair))
+        request = ReferenceRequest("verify", call, self._backend, now, now + CALL_SECONDS, CALL_SECONDS)
+        output = b"".join([piece async for piece in request.run.pieces()])
+        return _read_logprobs(output), request.run.handoff_report
+
+    async def _recompute(self, instance: Instance, body: Mapping[str, Any]) -> dict[str, float]:
+        """Send a request without an order, which the instance computes from its tokens alone."""
+        client = self._backend.monitors[instance.name].client
+        async with running_timeout(CALL_SECONDS):
+            status, output = await client.fetch(_PATH, _HEADERS, write(body))
+        if status != 200:
+            raise InvalidRequestError("the recomputation was refused", why=quote_response(_PATH, status, output))
+        return _read_logprobs(output)
+
+
+def _read_logprobs(response: bytes) -> dict[str, float]:
+    return dict(parse(response)["choices"][0]["logprobs"]["top_logprobs"][0])
 
 
 def _validate(request: pb.AuditPromptRequest, instances: Sequence[Instance]) -> None:
@@ -160,8 +154,4 @@ def _record_handoff(response: pb.AuditPromptResponse, decode: Instance, report: 
     response.bytes = report.bytes
     response.transfer_seconds = report.transfer_seconds
     response.added_seconds = report.tail_seconds
-    layout = decode.worker.layout
-    num_sent = min(report.tokens, report.bytes * layout.block_tokens // layout.block_bytes)
-    response.origins.add(
-        instance=decode.label, source="hand-off", num_cached_tokens=report.tokens - num_sent, num_loaded_tokens=num_sent
-    )
+    response.origins.add(instance=decode.label, source="hand-off", num_loaded_tokens=report.tokens)

@@ -145,9 +145,7 @@ class AdminService:
         )
         self.features.requires_audits = not is_unset(config.audit_rate)
         self._auditor = Auditor((backend.vllm, backend.sglang), get_audit_key)
-        self._reference_checks = ReferenceChecks(
-            backend.reference, backend.tokenizers, clock=cluster.clock, registry=cluster.registry
-        )
+        self._reference_checks = ReferenceChecks(backend.reference)
         self._plane = ControlPlane(self.fleet, self._record_operation)
         self.withdrawer = Withdrawer(
             (backend.vllm, backend.sglang), self._plane, clock=cluster.clock, registry=cluster.registry, rng=cluster.rng
@@ -229,9 +227,9 @@ class AdminService:
         )
         self._slow_paths = SlowPathReader(cluster.metrics, backend.vllm.monitors)
         self._savings = Savings(cluster.metrics, cluster.shared)
-        self._miss_ledgers = backend.vllm.misses, backend.sglang.misses
+        self._miss_ledgers = backend.vllm.misses, backend.sglang.misses, backend.reference.misses
         self._histories = HistoryWatch(backend.vllm), HistoryWatch(backend.sglang)
-        self._indexes = backend.vllm.prefixes.index, backend.sglang.prefixes.index, backend.reference.index
+        self._indexes = backend.vllm.prefixes.index, backend.sglang.prefixes.index, backend.reference.prefixes.index
         self._replies: Memo[Reply] = Memo(_MAX_CACHED_REPLIES)
         admission.on_finish = self._record_request
         cluster.peers.count_own_requests = lambda: len(admission.running)
@@ -317,7 +315,7 @@ class AdminService:
             case "ExplainRequest":
                 record = await self._find_request(request.request_id)
                 response_id = self._requests.get_response_id(request.request_id.strip())
-                response = await explain_request(self.fleet, request, record, response_id, compares=is_admin)
+                response = await explain_request(self.fleet, request, record, response_id)
             case "GetOperation":
                 response = await self._operations.get(request.id)
             case "ListOperations":

@@ -12,6 +12,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 from pydantic_core import from_json
 
+from kvferry.common.protocol.http_errors import HTTP
 from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, PermissionDeniedError, UnauthenticatedError
 from kvferry.proto import admin_pb2 as pb
@@ -20,7 +21,7 @@ from kvferry.proto.codec.admin import HTTP_PREFIX, METHODS
 from kvferry.proto.codec.errors import CODES
 from kvferry.router.admin.service import AdminService
 from kvferry.router.api.auth import Authenticator, get_principal
-from kvferry.router.api.errors import HTTP, json_response
+from kvferry.router.api.errors import json_response
 from kvferry.router.api.keys import AccessError, KeyRole, Principal
 
 # As for gRPC. Only searches are large, and they need the admin role.

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from kvferry.common.protocol.generation import REFERENCE
 from kvferry.router.admission import shedding
 from kvferry.router.admission.capacity import Capacity, Headroom
 from kvferry.router.admission.lanes import Lanes
@@ -16,7 +17,6 @@ from kvferry.router.admission.queue import Entry, TenantQueue
 from kvferry.router.admission.rejections import Cause
 from kvferry.router.admission.sessions import Sessions
 from kvferry.router.admission.shares import Shares
-from kvferry.router.fleet.instances import REFERENCE
 from kvferry.router.scheduling.demand import Demand, has_prompt
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.scheduler import Scheduler

@@ -14,9 +14,9 @@ from kvferry.clock import Clock
 from kvferry.common import tracing
 from kvferry.common.logs import shown
 from kvferry.common.metrics import Metrics
+from kvferry.common.protocol.http_errors import HTTP
 from kvferry.config import RouterConfig
 from kvferry.errors import KvferryError, Reason
-from kvferry.router.api.errors import HTTP
 from kvferry.router.api.failures import Failure, describe_failure
 from kvferry.router.api.keys import AccessError, Principal
 from kvferry.router.api.labels import Account, Accounts, find_base_model

@@ -4,82 +4,31 @@ from __future__ import annotations
 
 import logging
 import re
-from dataclasses import dataclass
 from typing import Any
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic_core import to_json
 
-from kvferry.errors import InternalError, KvferryError, Reason
+from kvferry.common.protocol.http_errors import HTTP, build_body, error_body, error_headers
+from kvferry.errors import InternalError, KvferryError
 from kvferry.router.api.keys import AccessError
 
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class HttpShape:
-    """The HTTP representation of an error reason.
-
-    Attributes:
-        code: The error's ``code`` field, if it differs from the reason.
-        retry_after: Seconds for the Retry-After header.
-        again: Value of ``x-should-retry``. Without that header, OpenAI clients retry every 5xx.
-    """
-
-    status: int
-    type: str
-    code: str | None = None
-    retry_after: int | None = None
-    again: bool = False
-
-
 _USER = "invalid_request_error"
-_LIMIT = "rate_limit_error"
-_SERVER = "server_error"
 _ANTHROPIC_TYPES = {
     401: "authentication_error",
     403: "permission_error",
     404: "not_found_error",
     413: "request_too_large",
-    429: _LIMIT,
+    429: "rate_limit_error",
     503: "overloaded_error",
     504: "timeout_error",
 }
 _SEQUENCE_NUMBER = re.compile(rb'"sequence_number": ?(\d{1,9})')
 _ERROR_BODY = web.ResponseKey[dict[str, Any]]("error_body")
-
-HTTP: dict[Reason, HttpShape] = {
-    Reason.INVALID_REQUEST: HttpShape(400, _USER),
-    Reason.CONTEXT_LENGTH: HttpShape(400, _USER),
-    Reason.UNKNOWN_MODEL: HttpShape(404, _USER, code="model_not_found"),
-    Reason.NOT_FOUND: HttpShape(404, _USER),
-    Reason.UNAUTHENTICATED: HttpShape(401, _USER),
-    Reason.CONFIG: HttpShape(500, _SERVER),
-    Reason.MODEL_FILES: HttpShape(500, _SERVER),
-    Reason.PEER_UNAVAILABLE: HttpShape(502, _SERVER, again=True),
-    Reason.PERMISSION_DENIED: HttpShape(403, "permission_error"),
-    Reason.WRONG_ROLE: HttpShape(502, _SERVER),
-    Reason.VERSION_MISMATCH: HttpShape(502, _SERVER),
-    Reason.LAYOUT_MISMATCH: HttpShape(502, _SERVER),
-    Reason.FINGERPRINT_MISMATCH: HttpShape(502, _SERVER),
-    Reason.CHECKSUM_MISMATCH: HttpShape(502, _SERVER, again=True),
-    Reason.PROTOCOL: HttpShape(502, _SERVER),
-    Reason.OUT_OF_BLOCKS: HttpShape(429, _LIMIT, retry_after=2, again=True),
-    Reason.OVERLOADED: HttpShape(429, _LIMIT, retry_after=1, again=True),
-    Reason.NO_WORKERS: HttpShape(503, _SERVER, retry_after=5, again=True),
-    Reason.MEMORY_UNAVAILABLE: HttpShape(503, _SERVER),
-    Reason.STALE_GRANT: HttpShape(502, _SERVER, again=True),
-    Reason.DEADLINE_EXCEEDED: HttpShape(504, _SERVER),
-    Reason.CANCELLED: HttpShape(499, _SERVER, again=True),
-    Reason.INTERNAL: HttpShape(500, _SERVER),
-}
-
-
-def error_body(error: KvferryError) -> dict[str, Any]:
-    """Return the ``{"error": {...}}`` object for an error."""
-    shape = HTTP[error.reason]
-    return _body(str(error), shape.type, error.field, shape.code or error.reason.value)
 
 
 def error_event(error: KvferryError) -> dict[str, Any]:
@@ -108,16 +57,12 @@ def json_response(body: object, status: int = 200, headers: dict[str, str] | Non
 
 
 def error_response(error: KvferryError, retry_after: int | None = None) -> web.Response:
-    shape = HTTP[error.reason]
-    headers = {"x-should-retry": str(shape.again).lower()}
-    if shape.retry_after is not None:
-        headers["Retry-After"] = str(retry_after or shape.retry_after)
-    return _build_response(error_body(error), shape.status, headers)
+    return _build_response(error_body(error), HTTP[error.reason].status, error_headers(error, retry_after))
 
 
 def plain_error_response(status: int, message: str, code: str, headers: dict[str, str] | None = None) -> web.Response:
     """Build the response for an HTTP-level error, such as an unknown route or an oversized body."""
-    return _build_response(_body(message, _USER, None, code), status, headers)
+    return _build_response(build_body(message, _USER, None, code), status, headers)
 
 
 def access_error_response(error: AccessError) -> web.Response:
@@ -138,10 +83,6 @@ def _adapt(path: str, status: int, body: dict[str, Any]) -> dict[str, Any]:
         kind = _ANTHROPIC_TYPES.get(status, _USER if status < 500 else "api_error")
         return {"type": "error", "error": body["error"] | {"type": kind}}
     return {"message": body["error"]["message"], **body} if path.startswith("/cohere/") else body
-
-
-def _body(message: str, kind: str, param: str | None, code: str) -> dict[str, Any]:
-    return {"error": {"message": message, "type": kind, "param": param, "code": code}}
 
 
 @web.middleware

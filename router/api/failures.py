@@ -11,9 +11,9 @@ from typing import NamedTuple
 from aiohttp import StreamReader, web
 from pydantic_core import from_json
 
+from kvferry.common.protocol.http_errors import HTTP
 from kvferry.common.redact import redact, redact_headers
 from kvferry.errors import KvferryError
-from kvferry.router.api.errors import HTTP
 
 _MAX_MESSAGE_CHARS = 500
 _MAX_ERROR_BYTES = 4096

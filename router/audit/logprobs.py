@@ -5,7 +5,7 @@ This stands in for the audit on the reference engine, which does not sketch its 
 
 from __future__ import annotations
 
-from kvferry.common.protocol.generation import Token
+from collections.abc import Mapping
 
 NUM_LOGPROBS = 20
 
@@ -13,7 +13,7 @@ MAX_DIFFERENCE = 0.005
 """A larger difference between two log probabilities is not due to rounding in float32."""
 
 
-def measure_difference(served: Token, recomputed: Token) -> float:
+def measure_difference(served: Mapping[str, float], recomputed: Mapping[str, float]) -> float:
     """Return the largest difference between the log probabilities of the likeliest tokens, which both must list.
 
     Rounding can reorder tokens that are about equally likely, so neither the order nor the sampled token counts.
@@ -21,7 +21,6 @@ def measure_difference(served: Token, recomputed: Token) -> float:
     return max(_measure_excess(served, recomputed), _measure_excess(recomputed, served))
 
 
-def _measure_excess(ours: Token, theirs: Token) -> float:
-    listed = {each.token_id: each.logprob for each in theirs.top}
-    max_unlisted = min(listed.values())
-    return max(each.logprob - listed.get(each.token_id, max_unlisted) for each in ours.top)
+def _measure_excess(ours: Mapping[str, float], theirs: Mapping[str, float]) -> float:
+    max_unlisted = min(theirs.values())
+    return max(logprob - theirs.get(token, max_unlisted) for token, logprob in ours.items())

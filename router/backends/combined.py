@@ -8,11 +8,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from pydantic_core import to_json
-
+from kvferry.common.protocol.generation import REFERENCE
 from kvferry.config import RouterConfig
-from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError, Stage, Where
-from kvferry.handoff import HandoffReport
+from kvferry.errors import InvalidRequestError, NotFoundError, NoWorkersError, Stage, Where
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
 from kvferry.router.api.errors import error_response
@@ -23,7 +21,6 @@ from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.refused_routes import index_by_path
 from kvferry.router.backends.reference import endpoints as reference_endpoints
 from kvferry.router.backends.reference.backend import ReferenceBackend
-from kvferry.router.backends.reference.tokenizer import Tokenizers
 from kvferry.router.backends.sglang import endpoints as sglang_endpoints
 from kvferry.router.backends.sglang import refused_routes as sglang_routes
 from kvferry.router.backends.sglang.backend import SglangBackend
@@ -32,7 +29,7 @@ from kvferry.router.backends.vllm import refused_routes as vllm_routes
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache
-from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, Pair
+from kvferry.router.fleet.instances import SGLANG, VLLM, Instance, Pair
 from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
 from kvferry.router.payloads import bodies
 
@@ -43,18 +40,17 @@ class CombinedBackend:
     """Sends a request to the reference workers if they serve its model and route, and otherwise to vLLM or SGLang."""
 
     def __init__(self, cluster: Cluster, config: RouterConfig) -> None:
-        tokenizers = self.tokenizers = Tokenizers()
         self.cluster = cluster
-        self.reference = ReferenceBackend(cluster, config.placement, tokenizers, config.max_failovers)
+        self.reference = ReferenceBackend(cluster, config, Session(cluster.running, has_members=True))
         self.vllm = VllmBackend(cluster, config, Session(cluster.running))
         self.sglang = SglangBackend(cluster, config, Session(cluster.running))
         self._registry = cluster.registry
-        self._proxies: dict[str, ProxyBackend[Any]] = {VLLM: self.vllm, SGLANG: self.sglang}
+        self._proxies: dict[str, ProxyBackend[Any]] = {VLLM: self.vllm, SGLANG: self.sglang, REFERENCE: self.reference}
         routes: dict[tuple[str, str], dict[str, Endpoint]] = {}
         for engine, endpoints in (
             (VLLM, vllm_endpoints.create(self.vllm)),
             (SGLANG, sglang_endpoints.create(self.sglang)),
-            (REFERENCE, reference_endpoints.create(self.reference, tokenizers)),
+            (REFERENCE, reference_endpoints.create(self.reference)),
         ):
             for each in endpoints:
                 routes.setdefault((each.method, each.path), {})[engine] = each
@@ -63,33 +59,31 @@ class CombinedBackend:
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
         # Skip the pools of an engine's further ranks, which are most of the nodes.
         nodes = [each for each in nodes if each.worker or each.engine or "#" not in each.control]
-        return self.reference.discover(nodes) + self.vllm.discover(nodes) + self.sglang.discover(nodes)
+        return [instance for proxy in self._proxies.values() for instance in proxy.discover(nodes)]
 
-    async def probe(self, pair: Pair) -> HandoffReport | None:
-        return await self._proxies.get(pair.decode.kv_format.engine, self.reference).probe(pair)
+    async def probe(self, pair: Pair) -> None:
+        await self._proxies[pair.decode.kv_format.engine].probe(pair)
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
-        (status, own) = await self.reference.list_models(headers)
         proxies = self._list_active()
-        if len(proxies) == 1 and not own["data"]:
+        if len(proxies) == 1:
             return await proxies[0].list_models(headers)
+        models = []
         for proxy in proxies:
             with contextlib.suppress(NoWorkersError):
                 cards = (await proxy.list_models(headers))[1].get("data", ())
-                own["data"] += [card for card in cards if self._find_proxy(card["id"]) is proxy]
-        return status, own
+                models += [card for card in cards if self._find_proxy(card["id"]) is proxy]
+        return 200, {"object": "list", "data": models}
 
     def resolve_model(self, name: str) -> str:
-        return (self._find_proxy(name) or self.reference).resolve_model(name)
+        return self._find_proxy(name).resolve_model(name)
 
     async def tokenize(self, body: dict[str, Any]) -> Sequence[int]:
         """Return the token IDs for the body of a /tokenize request. Raises KvferryError."""
-        if proxy := self._find_proxy(body["model"]):
-            return await proxy.tokenize(body)
-        return (await reference_endpoints.tokenize(self.reference, self.tokenizers, to_json(body)))[1]
+        return await self._find_proxy(body["model"]).tokenize(body)
 
     def list_engine_caches(self) -> dict[str, EngineCache]:
-        """Return the caches of the engines that allocate their own blocks, by instance label."""
+        """Return the engines' own caches, by instance label."""
         monitors = (each for proxy in self._proxies.values() for each in proxy.monitors.values())
         return {each.instance.label: each.cache for each in monitors if each.client.name in self._registry.records}
 
@@ -114,20 +108,14 @@ class CombinedBackend:
         return [proxy for proxy in self._proxies.values() if proxy.monitors]
 
     def _list_engines(self) -> list[str]:
-        engines = [proxy.engine for proxy in self._list_active()]
-        return [*engines, REFERENCE] if self.reference.list_workers() else engines
+        return [proxy.engine for proxy in self._list_active()]
 
-    def _find_proxy(self, model: str) -> ProxyBackend[Any] | None:
-        """Return the backend for a model, or None if that is the reference backend."""
-        if not (proxies := self._list_active()) or self._is_reference(model):
-            return None
-        return next((each for each in proxies if self._registry.serves(each.resolve_model(model), each.engine)), proxies[0])
-
-    def _is_reference(self, model: str) -> bool:
-        try:
-            return bool(model and self.reference.find_worker(model))
-        except KvferryError:
-            return False
+    def _find_proxy(self, model: str) -> ProxyBackend[Any]:
+        """Return the backend that serves a model, or else the first with any instances."""
+        for proxy in (self.reference, self.vllm, self.sglang):
+            if proxy.monitors and self._registry.serves(proxy.resolve_model(model), proxy.engine):
+                return proxy
+        return next(iter(self._list_active()), self.reference)
 
     def _handle(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> Awaitable[None]:
         if self.cluster.is_starting():
@@ -140,9 +128,9 @@ class CombinedBackend:
 
     def _dispatch(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> Awaitable[None]:
         """Pass a request straight to its endpoint if the fleet has one kind of engine, as most do."""
-        engine, other = (VLLM, self.sglang) if self.vllm.monitors else (SGLANG, self.vllm)
-        if self._proxies[engine].monitors and engine in endpoints and not (other.monitors or self.reference.list_workers()):
-            return endpoints[engine].handle(exchange, raw)
+        active = self._list_engines()
+        if len(active) == 1 and active[0] in endpoints:
+            return endpoints[active[0]].handle(exchange, raw)
         return self._choose_engine(endpoints, exchange, raw)
 
     async def _find_absent_endpoint(self, endpoints: Mapping[str, Endpoint], raw: bytes) -> Endpoint | None:
@@ -170,7 +158,7 @@ class CombinedBackend:
         elif len(engines) > 1:
             body = await offload(len(raw), bodies.read, raw) if fallback.method != "GET" else {}
             proxy = self._find_proxy(str(body.get("model") or ""))
-            await endpoints.get(proxy.engine if proxy else REFERENCE, fallback).handle(exchange, raw)
+            await endpoints.get(proxy.engine, fallback).handle(exchange, raw)
         elif not active and REFERENCE in endpoints:
             # Only malformed JSON is the client's fault. Which fields are valid depends on the engine that will be announced.
             await offload(len(raw), bodies.read, raw)

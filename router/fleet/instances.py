@@ -6,13 +6,13 @@ import math
 from dataclasses import dataclass, field, replace
 
 from kvferry.common.protocol.formats import DRAFTER_HINT, NO_DRAFTER, find_causes, find_handoff_differences, suggest_fix
+from kvferry.common.protocol.generation import REFERENCE
 from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError
 from kvferry.keys import Fingerprint
 from kvferry.layout import FieldDifference, Layout, differences, render_differences
 from kvferry.node import HandoffFormat, NodeInfo, WorkerInfo
 from kvferry.types import Role
 
-REFERENCE = "reference"
 SGLANG = "sglang"
 VLLM = "vllm"
 

@@ -11,11 +11,12 @@ from dataclasses import replace
 from itertools import product
 
 from kvferry.common.backoff import double_delay
+from kvferry.common.protocol.generation import REFERENCE
 from kvferry.errors import FingerprintMismatchError, KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
 from kvferry.router.fleet.blame import HungError, Ledger
-from kvferry.router.fleet.instances import ANY_MODEL, REFERENCE, SGLANG, VLLM, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.name_clashes import NameClashes
 from kvferry.router.fleet.pairs import PairTable
 from kvferry.router.fleet.probes import take_probes
@@ -361,7 +362,7 @@ class Registry:
 
     def can_serve(self) -> bool:
         return any(
-            side == _DECODE and (engine != SGLANG or self._has_pair(model, engine))  # SGLang always needs a pair.
+            side == _DECODE and (engine == VLLM or self._has_pair(model, engine))  # The others always need a pair.
             for engine, model, side in self._table.ready.groups
         )
 

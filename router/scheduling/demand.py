@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from kvferry.common.protocol.generation import REFERENCE
 from kvferry.errors import KvferryError
-from kvferry.router.fleet.instances import REFERENCE
 
 # A smaller hit counts as a miss. Otherwise the first instance to cache a common system prompt would attract nearly all requests.
 MIN_HIT_RATIO = 0.3

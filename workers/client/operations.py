@@ -71,6 +71,7 @@ class Engine:
             client's thread.
         kv_settings: Its settings that shape its KV, each as ``FLAG=VALUE``, with which routers explain a mismatch.
         target_format: The ``format`` of a second cache that it has registered, without its draft model's KV.
+        url: Where routers reach its API. Without one, they use the sidecar's ``--engine-url``.
     """
 
     kind: str = "client"
@@ -81,6 +82,7 @@ class Engine:
     count_requests: Callable[[], int] = lambda: 0
     kv_settings: tuple[str, ...] = ()
     target_format: HandoffFormat | None = None
+    url: str = ""
 
 
 class _SidecarStart:
@@ -298,7 +300,7 @@ class BaseClient:
         # DP rank.
         replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)
         rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, wants_store=False, dp_rank=replica)
-        rank = replace(rank, pci_address=worker.pci_address)
+        rank = replace(rank, pci_address=worker.pci_address, url=engine.url)
         views = None
         is_direct = path is not DevicePath.STAGED
         if is_direct and isinstance(tensors, GroupedCache):

@@ -1,6 +1,6 @@
-"""The reference engine: a small torch inference engine whose paged KV cache lives in the shared memory of its sidecar.
+"""The reference engine: a small torch inference engine, and the worked example of an engine on kvferry's client.
 
-Start with ``engine``, which runs the steps. A *sequence*, defined in ``sequence``, is one request with its tokens and blocks.
-``scheduler`` chooses each step's sequences, ``paged_attention`` and ``kv_cache`` compute on the cache, and ``sampler`` picks
-tokens. ``loader`` loads the model, ``service`` serves the worker's RPCs, and ``main`` starts the process.
+Start with ``instance``, which follows a request through the store and a hand-off. ``server`` is its HTTP API, with ``schema``,
+``jobs``, ``text`` and ``replies``. ``engine`` runs the steps that ``scheduler`` plans, on a ``model``. Only ``loader``,
+``runner`` and the modules that those import need torch.
 """

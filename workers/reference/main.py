@@ -1,42 +1,60 @@
-"""Runs ``kvferry worker``, which serves the reference engine over gRPC and attaches it to the local daemon."""
+"""The ``kvferry worker`` process: loads the model, registers its cache with the sidecar, and serves until it is stopped."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import signal
-import threading
+import socket
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
-import torch
+from aiohttp import web
 
-from kvferry.common import logs, tracing
+from kvferry.common import logs, tokenizer, tracing
+from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.common.lifeline import die_with_parent
-from kvferry.common.waiting import shield
+from kvferry.common.listen_errors import explain_listen_failure
+from kvferry.common.listeners import open_listener
+from kvferry.common.protocol.generation import REFERENCE
 from kvferry.config import WorkerConfig, require_reachable
-from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.kvstore.arena import Arena
-from kvferry.node import WorkerInfo
-from kvferry.proto.codec import rpc
+from kvferry.errors import ConfigError
+from kvferry.security import get_credentials
 from kvferry.security.members import configure_member
-from kvferry.workers.attachment import Attachment, DaemonBlocks, keep_attached
+from kvferry.workers import client
+from kvferry.workers.device.slots import MIN_SLOTS
 from kvferry.workers.file_digests import note_checkpoint, require_unchanged, start_hashing
 from kvferry.workers.models import fingerprint, resolve_model, weight_files
-from kvferry.workers.reference.engine import Engine, EngineLimits
-from kvferry.workers.reference.kv_cache import KvCache, layout_of
-from kvferry.workers.reference.loader import LoadedModel, load_model
-from kvferry.workers.reference.paged_attention import ATTENTION
-from kvferry.workers.reference.service import WorkerService
+from kvferry.workers.reference.engine import Engine
+from kvferry.workers.reference.instance import Instance
+from kvferry.workers.reference.model import PAGE_TOKENS, Model
+from kvferry.workers.reference.scheduler import Scheduler
+from kvferry.workers.reference.server import Server, create_tls_context
+from kvferry.workers.reference.store import FOREVER_SECONDS, PrefixStore
 
 log = logging.getLogger(__name__)
 
-_STOP_SECONDS = 1.0
-# How long shutdown waits for the current step. A healthy engine finishes sooner.
-_STEP_SECONDS = 10.0
+# Open requests get this long after SIGTERM. The router then continues them on another instance.
+_STOP_SECONDS = 0.5
 
 
-def run(config: WorkerConfig) -> int:
+def load_torch_model(config: WorkerConfig, model_dir: Path) -> Model:
+    import torch
+
+    from kvferry.workers.reference.loader import load_model
+    from kvferry.workers.reference.paged_attention import ATTENTION
+    from kvferry.workers.reference.runner import TorchModel
+
+    note_checkpoint(model_dir)
+    start_hashing(lambda: weight_files(model_dir))
+    loaded = load_model(model_dir, getattr(torch, config.dtype), ATTENTION, config.threads)
+    model = TorchModel(loaded, fingerprint(model_dir, loaded.model.dtype))
+    require_unchanged()
+    return model
+
+
+def run(config: WorkerConfig, load: Callable[[WorkerConfig, Path], Model] = load_torch_model) -> int:
     """Serve until SIGTERM or SIGINT. Raises UserError if the model or an address is unusable."""
     require_reachable("--listen", config.listen, config.advertise)
     logs.set_up(f"worker[{config.role.value}]", config.log_level, config.log_format)
@@ -46,107 +64,68 @@ def run(config: WorkerConfig) -> int:
         die_with_parent()
     logging.getLogger("httpx2").setLevel(logging.WARNING)  # The Hub client logs every file at INFO.
     model_dir = resolve_model(config.model)
-    note_checkpoint(model_dir)
-    start_hashing(lambda: weight_files(model_dir))
-    model = load_model(model_dir, _dtype(config.dtype), ATTENTION, config.threads)
+    model = load(config, model_dir)
     log.info("loaded %s from %s", model.name, model_dir)
-    asyncio.run(_serve(config, model, model_dir))
+    with suppress(asyncio.CancelledError):
+        asyncio.run(_serve(config, model, model_dir))
     return 0
 
 
-async def _serve(config: WorkerConfig, model: LoadedModel, model_dir: Path) -> None:
-    loop = asyncio.get_running_loop()
-    stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
-    service = WorkerService(config.role)
-    server = await rpc.new_server([service.handlers()])
-    target = rpc.bind(server, config.listen, config.advertise)
-    await server.start()
-    info = _describe(config, model, model_dir, target)
-    require_unchanged()
-    runner = _EngineRunner(config, model, info, service)
-    session = asyncio.create_task(keep_attached(config.socket_dir, info, runner.attached, runner.detached))
-    stopping = asyncio.create_task(stop.wait())
+async def _serve(config: WorkerConfig, model: Model, model_dir: Path) -> None:
+    if task := asyncio.current_task():
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    text = tokenizer.load(model_dir)
+    credentials = get_credentials()
+    async with AsyncExitStack() as stack:
+        listener = stack.enter_context(_listen(config.listen))
+        url = f"{'https' if credentials else 'http'}://{_choose_address(config, listener)}"
+
+        store = PrefixStore(model.spec, config.block_tokens, config.socket_dir)
+        stack.push_async_callback(store.shut_down)
+        num_blocks = await store.open() // PAGE_TOKENS  # The engine's own cache is as large as the store.
+        if num_blocks < MIN_SLOTS:
+            what = f"the sidecar's store holds fewer than {MIN_SLOTS * PAGE_TOKENS} tokens"
+            raise ConfigError(what, hint="Give the sidecar a larger --store-bytes, or else --pool-bytes.")
+        context = min(model.context, config.context or model.context, num_blocks * PAGE_TOKENS)
+        scheduler = Scheduler(num_blocks, config.max_sequences, config.chunk_tokens)
+        engine = Engine(model, scheduler)
+
+        description = client.Engine(
+            REFERENCE,
+            config.role,
+            model.name,
+            str(model_dir),
+            context,
+            count_requests=lambda: scheduler.num_admitted + len(scheduler.waiting),
+            url=url,
+        )
+        # The router ends a request that waits too long, by closing its connections.
+        connection = await stack.enter_async_context(client.AsyncClient(model.spec, config.socket_dir, timeout=FOREVER_SECONDS))
+        staging_bytes = max(MIN_SLOTS, num_blocks // 4) * model.spec.layout.block_bytes
+        cache = await connection.register(engine.kv, staging_bytes=staging_bytes, engine=description)
+
+        steps = asyncio.create_task(engine.run())
+        stack.callback(steps.cancel)
+        application = Server(Instance(engine, cache, store), text, context).create_application()
+        runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=_STOP_SECONDS)
+        await runner.setup()
+        stack.push_async_callback(runner.cleanup)
+        await web.SockSite(runner, listener, ssl_context=create_tls_context(credentials) if credentials else None).start()
+        log.info("serving on %s: %s", url, logs.shown(cache_tokens=num_blocks * PAGE_TOKENS, context=context))
+        await asyncio.Future()
+
+
+def _listen(address: str) -> socket.socket:
+    host, _, port = address.rpartition(":")
+    warn_if_local_name(host, "--listen")
     try:
-        await asyncio.wait({session, stopping}, return_when=asyncio.FIRST_COMPLETED)
-        if session.done():
-            session.result()  # Raises if the daemon rejected the worker.
-    finally:
-        # Stop the engine's writes first: the daemon reuses its blocks as soon as the worker detaches.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_STEP_SECONDS):
-                await runner.detached(PeerUnavailableError("the worker is stopping", why="shutdown was requested", hint="Retry."))
-        session.cancel()
-        stopping.cancel()
-        await asyncio.gather(session, stopping, return_exceptions=True)
-        await rpc.stop(server, _STOP_SECONDS)
-        await asyncio.to_thread(runner.stop)
+        return open_listener(host.strip("[]"), int(port))
+    except OSError as error:
+        raise explain_listen_failure(address, "--listen", str(error)) from error
 
 
-class _EngineRunner:
-    """Owns the engine thread and gives the engine a new pool each time the worker attaches to its daemon."""
-
-    def __init__(self, config: WorkerConfig, model: LoadedModel, info: WorkerInfo, service: WorkerService) -> None:
-        self._config = config
-        self._model = model
-        self._info = info
-        self._service = service
-        self._engine: Engine | None = None
-        self._arena: Arena | None = None
-        self._stop = threading.Event()
-        self._thread: threading.Thread | None = None
-
-    async def attached(self, attachment: Attachment) -> None:
-        cache = KvCache(attachment.attached.layout, attachment.arena.array)
-        blocks = DaemonBlocks(attachment, asyncio.get_running_loop())
-        if self._engine is None:
-            limits = EngineLimits(
-                chunk_tokens=self._config.chunk_tokens,
-                max_sequences=self._config.max_sequences,
-                context=self._info.context,
-            )
-            self._engine = Engine(self._model, cache, blocks, limits, self._info.fingerprint)
-            self._thread = threading.Thread(target=self._engine.run, args=(self._stop,), name="engine", daemon=True)
-            self._thread.start()
-        else:
-            self._engine.replace(cache, blocks)
-        self._arena = attachment.arena
-        self._service.attach(self._engine, attachment)
-
-    async def detached(self, error: PeerUnavailableError) -> None:
-        """Fail all sequences, wait until the engine stops using the pool, and unmap the arena.
-
-        This must finish before reattaching, because the daemon may have reassigned the blocks. Unmapping frees memory that a
-        restarted daemon may need.
-        """
-        self._service.detach()
-        if self._engine is not None:
-            await shield(asyncio.wrap_future(self._engine.fail_all(error)))
-        if self._arena is not None:
-            self._arena.close()
-
-    def stop(self) -> None:
-        self._stop.set()
-        if self._thread is not None and self._engine is not None:
-            self._engine.wake()
-            self._thread.join(_STOP_SECONDS)
-
-
-def _describe(config: WorkerConfig, model: LoadedModel, model_dir: Path, target: str) -> WorkerInfo:
-    return WorkerInfo(
-        role=config.role,
-        target=target,
-        model=model.name,
-        model_dir=str(model_dir),
-        context=min(model.context, config.context or model.context),
-        layout=layout_of(model, config.block_tokens),
-        fingerprint=fingerprint(model_dir, model.model.dtype),
-    )
-
-
-def _dtype(name: str) -> torch.dtype:
-    found = {"float64": torch.float64, "float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}.get(name)
-    if found is None:
-        raise ConfigError(f"dtype {name!r} is not supported", hint="use float64, float32, float16 or bfloat16")
-    return found
+def _choose_address(config: WorkerConfig, listener: socket.socket) -> str:
+    """Return the HOST:PORT at which routers reach the listener."""
+    host, _, port = (config.advertise or config.listen).rpartition(":")
+    return f"{host}:{int(port) or listener.getsockname()[1]}"

@@ -54,13 +54,13 @@ class PagedStep:
     Attributes:
         slots: The cache slot for each row's K and V, int64 ``[rows]``.
         rows: The row range and block table of each sequence.
-        written: Called with the layer index once that layer's KV is in the cache.
+        written: Called whenever a layer's KV is in the cache.
     """
 
     cache: KvCache
     slots: torch.Tensor
     rows: tuple[Rows, ...]
-    written: Callable[[int], None]
+    written: Callable[[], None]
     _masks: dict[tuple[int, int | None], torch.Tensor | None] = field(default_factory=dict)
 
     def forward(self, model: Any, input_ids: torch.Tensor, positions: torch.Tensor, sampled: torch.Tensor) -> torch.Tensor:
@@ -81,7 +81,7 @@ class PagedStep:
         ``query`` is ``[heads, rows, head_dim]``. ``key`` and ``value`` are ``[kv_heads, rows, head_dim]``.
         """
         self.cache.write(layer, self.slots, key.transpose(0, 1), value.transpose(0, 1))
-        self.written(layer)
+        self.written()
         output = torch.empty_like(query)
         for rows in self.rows:
             keys, values = self.cache.read(layer, rows.blocks, rows.tokens)

@@ -1,65 +1,115 @@
-"""Batching, admission and preemption policy of the reference engine. Pure.
+"""Allocates the reference engine's blocks, and chooses the tokens of each step. Pure.
 
-All functions take sequences in arrival order. Decoding sequences are scheduled first, one token each, to keep inter-token latency
-low. The remaining token budget goes to chunked prefill, first come first served.
+Sequences get their blocks in order of arrival. Those that generate are scheduled first, one token each, to keep the time between
+tokens low. The rest of a step goes to prompts, first come first served.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 
-from kvferry.errors import Stage
-from kvferry.workers.reference.sequence import Sequence, State
-
-
-@dataclass(frozen=True, slots=True)
-class Slice:
-    """A sequence and the number of its pending tokens to compute in one step."""
-
-    sequence: Sequence
-    tokens: int
+from kvferry.common.protocol.generation import SamplingParams
+from kvferry.workers.reference.model import PAGE_TOKENS, Chunk
 
 
-def plan_step(sequences: Iterable[Sequence], chunk_tokens: int, max_sequences: int) -> list[Slice]:
-    """Select a batch within the ``chunk_tokens`` and ``max_sequences`` limits. It is empty only if no sequence is running."""
-    running = _running(sequences)
-    slices: list[Slice] = []
-    left = chunk_tokens
-    for sequence in sorted(running, key=lambda one: not one.generating):  # The stable sort keeps arrival order within each group.
-        if left == 0 or len(slices) == max_sequences:
-            break
-        tokens = min(sequence.pending, left)
-        slices.append(Slice(sequence, tokens))
-        left -= tokens
-    return slices
+@dataclass(slots=True, eq=False)
+class Sequence:
+    """The tokens, blocks and progress of one request.
 
-
-def has_room(sequences: Iterable[Sequence], chunk_tokens: int, max_sequences: int) -> bool:
-    """Return whether the next batch has room for another sequence. Until it does, waiting sequences need no blocks."""
-    running = _running(sequences)
-    return len(running) < max_sequences and sum(sequence.pending for sequence in running) < chunk_tokens
-
-
-def next_to_ask(sequences: Iterable[Sequence]) -> Sequence | None:
-    """Return the next waiting sequence to allocate blocks for, if any.
-
-    It may overtake sequences whose allocation is in flight, since those can be waiting on a slow read. To prevent starvation, it
-    never overtakes a sequence that is retrying a failed allocation.
+    Attributes:
+        token_ids: The prompt followed by the generated tokens.
+        sampling: How it generates, or None if only the KV of its tokens is wanted.
+        blocks: Its block table. It is empty while the sequence waits for room.
+        num_computed: The number of leading tokens whose KV is in those blocks.
     """
-    for sequence in sequences:
-        if sequence.state is State.WAITING:
-            return sequence
-        if sequence.state is State.ASKING and sequence.refused:
-            return None
-    return None
+
+    token_ids: list[int]
+    sampling: SamplingParams | None = None
+    blocks: list[int] = field(default_factory=list)
+    num_computed: int = 0
+
+    @property
+    def num_pending(self) -> int:
+        return len(self.token_ids) - self.num_computed
+
+    @property
+    def num_missing_blocks(self) -> int:
+        return -(-len(self.token_ids) // PAGE_TOKENS) - len(self.blocks)
 
 
-def victim(sequences: Iterable[Sequence]) -> Sequence | None:
-    """Return the sequence to preempt, if any: the newest running decode sequence, which loses the least work."""
-    decoding = [sequence for sequence in _running(sequences) if sequence.stage is Stage.DECODE]
-    return decoding[-1] if decoding else None
+class Scheduler:
+    """Divides ``num_blocks`` among at most ``max_sequences``. No sequence may need more than all of the blocks.
 
+    Attributes:
+        waiting: The sequences that have no blocks yet, or have been preempted.
+        running: The sequences that want steps, oldest first. Their owners add and remove them.
+    """
 
-def _running(sequences: Iterable[Sequence]) -> list[Sequence]:
-    return [sequence for sequence in sequences if sequence.state is State.RUNNING]
+    def __init__(self, num_blocks: int, max_sequences: int, chunk_tokens: int) -> None:
+        self.num_blocks = num_blocks
+        self.max_sequences = max_sequences
+        self.waiting: deque[Sequence] = deque()
+        self.running: list[Sequence] = []
+        self.num_admitted = 0
+        self._chunk_tokens = chunk_tokens
+        self._free = list(reversed(range(num_blocks)))  # A stack, so that unused memory stays untouched.
+
+    @property
+    def usage(self) -> float:
+        return 1 - len(self._free) / self.num_blocks
+
+    def add(self, sequence: Sequence) -> None:
+        self.waiting.append(sequence)
+        self._admit()
+
+    def remove(self, sequence: Sequence) -> None:
+        """Free the blocks of a sequence that nothing accesses any more."""
+        if sequence.blocks:
+            self._release(sequence)
+        else:
+            self.waiting.remove(sequence)
+        self._admit()
+
+    def plan_step(self) -> dict[Sequence, Chunk]:
+        """Return the next batch. This may preempt sequences, so no step may be in progress."""
+        for sequence in self.running:
+            self._grow(sequence)
+        self._admit()
+        runnable = [each for each in self.running if each.blocks]
+        batch = {}
+        budget = self._chunk_tokens
+        for sequence in sorted(runnable, key=lambda each: each.num_pending > 1):
+            num_tokens = min(sequence.num_pending, budget)
+            if not num_tokens:
+                break
+            first = sequence.num_computed
+            sampling = sequence.sampling if num_tokens == sequence.num_pending else None
+            batch[sequence] = Chunk(sequence.token_ids[first : first + num_tokens], first, tuple(sequence.blocks), sampling)
+            budget -= num_tokens
+        return batch
+
+    def _admit(self) -> None:
+        while self.waiting and self.num_admitted < self.max_sequences:
+            if self.waiting[0].num_missing_blocks > len(self._free):
+                return
+            self._allocate(self.waiting.popleft())
+            self.num_admitted += 1
+
+    def _grow(self, sequence: Sequence) -> None:
+        """Make room for a sequence's latest token. If there is none, the newest generating sequence loses the least work."""
+        while sequence.blocks and sequence.num_missing_blocks > len(self._free):
+            victim = next(each for each in reversed(self.running) if each.blocks and each.sampling)
+            self._release(victim)
+            self.waiting.appendleft(victim)
+        if sequence.blocks:
+            self._allocate(sequence)
+
+    def _allocate(self, sequence: Sequence) -> None:
+        sequence.blocks += [self._free.pop() for _ in range(sequence.num_missing_blocks)]
+
+    def _release(self, sequence: Sequence) -> None:
+        self._free += reversed(sequence.blocks)
+        self.num_admitted -= 1
+        sequence.blocks = []
+        sequence.num_computed = 0

@@ -1,9 +1,63 @@
-"""Sampling parameters and per-token results exchanged between the router and the reference engine."""
+"""The reference engine's sampling parameters and tokens, and what it exchanges with the router. Pure."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
+
+import msgspec
+
+from kvferry.types import RequestId
+
+REFERENCE = "reference"
+"""The engine's kind, as its sidecar announces it."""
+
+ORDER_FIELD = "kvferry"
+"""The field of a request body that has the router's :class:`Order`."""
+
+HANDOFF_FAILED = 502
+"""The status with which an instance reports that the KV did not arrive. The fault may be the other instance's."""
+
+
+class Order(msgspec.Struct):
+    """What the router adds to a client's request for one instance.
+
+    Attributes:
+        id: The ID of the response, which was ``created`` at that Unix time.
+        seed: Applies if the request has none.
+        attempt: Names the hand-off, and the lookup in the store.
+        is_prefill: The instance only computes the KV and hands it off.
+        source: The address from which the instance receives the KV. Without one, it computes the KV itself.
+        output: After a failover, the tokens that the client has received.
+    """
+
+    id: str
+    created: int
+    seed: int
+    attempt: RequestId
+    is_prefill: bool = False
+    source: str = ""
+    output: list[int] = []
+
+
+class Health(msgspec.Struct):
+    """The response to ``/health``.
+
+    Attributes:
+        source: The address of the instance's cache for hand-offs, or "" while it has no sidecar.
+        num_running: The sequences that have blocks.
+        usage: The fraction of its ``num_blocks`` that they hold.
+    """
+
+    source: str = ""
+    vocab_size: int = 0
+    num_steps: int = 0
+    num_running: int = 0
+    num_waiting: int = 0
+    max_sequences: int = 0
+    num_blocks: int = 0
+    block_tokens: int = 0
+    usage: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -11,19 +65,19 @@ class SamplingParams:
     """Controls token sampling and when generation stops.
 
     Attributes:
+        max_length: The most tokens that the prompt and the completion may have together.
         temperature: 0 selects greedy decoding.
         top_p: 1 disables nucleus sampling.
         top_k: 0 disables top-k filtering.
         seed: Each random draw depends only on the seed and the token position, so it is the same on every worker.
-        max_tokens: Maximum completion length, including the token that prefill generates.
         top_logprobs: Number of alternatives reported with each token. None disables logprobs.
     """
 
+    max_length: int
     temperature: float = 0.0
     top_p: float = 1.0
     top_k: int = 0
     seed: int = 0
-    max_tokens: int = 16
     stop_token_ids: tuple[int, ...] = ()
     ignore_eos: bool = False
     top_logprobs: int | None = None

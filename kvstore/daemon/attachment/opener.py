@@ -110,7 +110,7 @@ class PoolOpener:
                 growing = replace(without_tiers(config), pool_bytes=mmap.PAGESIZE, eviction=Eviction.LRU, grow_pool=True)
                 pool = await self.ensure(PoolSpec(pool_id, growing))
                 pool.min_bytes = request.min_bytes
-            elif config.store_bytes:
+            elif config.store_bytes or request.is_required:
                 nodes = find_nodes("", is_shared=request.num_ranks > 1)
                 with self.refusals.recording(pool_id.name):
                     pool = await self._ensure_store(
@@ -136,7 +136,7 @@ class PoolOpener:
         if not (rank and worker and worker.gives_blocks):
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
-        is_routed = bool(config.role or config.engine_url)
+        is_routed = bool(config.role or config.engine_url or rank.url)
         # A plain SGLang server attaches even if it only uses the store. Listing it without a URL shows that it is not starting.
         is_plain = rank.kind == "sglang" and worker.role is Role.BOTH and not rank.dp_rank
         if rank.rank or not (is_routed or is_plain):
@@ -144,7 +144,7 @@ class PoolOpener:
             # directory entry's ``sidecar`` field, which tells routers that the pool belongs to an engine listed elsewhere. They
             # would otherwise take it for a separate instance that is still starting.
             return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
-        url = (config.engine_url or _DEFAULT_ENGINE_PORT) if is_routed else NO_ENGINE_URL
+        url = (config.engine_url or rank.url or _DEFAULT_ENGINE_PORT) if is_routed else NO_ENGINE_URL
         if url == NO_ENGINE_URL:
             url = ""
         elif url.isdecimal():
@@ -188,7 +188,8 @@ class PoolOpener:
             self._first_rank = request
             if config.store_bytes and request.store_obstacle:
                 log.warning("the engine cannot use the KV store, because %s", request.store_obstacle)
-            if not config.store_bytes and (config.disk_dir or config.object_url):
+            has_store = config.store_bytes or PoolId(Purpose.STORE, 0) in self.pools
+            if not has_store and (config.disk_dir or config.object_url):
                 log.warning("--disk-dir and --object-url have no effect for this engine without --store-bytes")
         await self.register(request, transfer)
         connector = "" if primary.control.startswith("unix:") else primary.control
@@ -237,7 +238,7 @@ class PoolOpener:
     def _choose_store_bytes(self, pool_id: PoolId, num_ranks: int) -> int:
         """Return the memory of each rank in a store pool."""
         if self.config.store_bytes != AUTO_SIZE:
-            return self.config.store_bytes
+            return self.config.store_bytes or self.config.pool_bytes
         if pool_id not in self.pools:
             size = size_store(num_ranks, self.config.arena_dir)
             log.info("%s takes %s of memory for each rank: %s", pool_id.name, format_size(size.nbytes), size.why)

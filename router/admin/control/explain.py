@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from kvferry.common.values import format_count
-from kvferry.control import FindBlocks, PromptKeys
-from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError
-from kvferry.node import WorkerInfo
+from kvferry.errors import InvalidRequestError, NotFoundError
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api
-from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
-from kvferry.router.admin.control.miss_causes import Guess, Sighting, guesses, refined
+from kvferry.router.admin.control.fleet import Fleet, Member, fan_out
 from kvferry.router.misses.attribution import explain_lookup
 from kvferry.router.misses.causes import Cause
-from kvferry.stored import STORE_SOURCES, Lookup, LookupPart, MissReason
-from kvferry.types import RequestId, Role
+from kvferry.stored import STORE_SOURCES, Lookup, LookupPart
+from kvferry.types import RequestId
 
 _TIER_NAMES = {"disk": "disk", "peer": "another instance", "objects": "the object store"}
 
@@ -27,13 +24,8 @@ async def explain_request(
     request: pb.ExplainRequestRequest,
     record: pb.RequestRecord | None = None,
     response_id: str = "",
-    *,
-    compares: bool = True,
 ) -> pb.ExplainRequestResponse:
-    """Explain a request. Raises NotFoundError if there is neither a lookup nor the router's ``record``.
-
-    ``compares`` searches for missed blocks under other tenants and models, which reveals what those have cached.
-    """
+    """Explain a request. Raises NotFoundError if there is neither a lookup nor the router's ``record``."""
     if not (request_id := RequestId(request.request_id.strip())):
         raise InvalidRequestError("request_id: is required", field="request_id")
 
@@ -46,7 +38,6 @@ async def explain_request(
         return []
 
     found, failures = await fan_out(await fleet.select(request.instance), fetch)
-    reported_at = time.monotonic()
     reported_on = time.time()
     lookups = sorted(((member, each) for member in found for each in found[member]), key=lambda each: -each[1].age_seconds)
     if not lookups and record is None:
@@ -59,14 +50,7 @@ async def explain_request(
             "If the router has API keys, `kvferry blocks` needs the admin key to see its records.",
         )
     response = pb.ExplainRequestResponse(request=record, failures=failures)
-    stores = [each for each in found if each.stores]
     for member, lookup in lookups:
-        parts = lookup.parts
-        problem = ""
-        if (worker := member.stores[0].worker) and any(part.missed is MissReason.NEVER_STORED for part in parts):
-            problem = "this needs the admin key"
-            if compares:
-                parts, problem = await _refine(fleet, stores, worker, lookup, reported_at - lookup.age_seconds)
         response.lookups.add(
             instance=member.name,
             request_id=lookup.request,
@@ -74,8 +58,7 @@ async def explain_request(
             tenant=lookup.namespace,
             age_seconds=lookup.age_seconds,
             block_tokens=member.block_tokens,
-            parts=map(_describe_part, parts),
-            not_compared=problem,
+            parts=map(_describe_part, lookup.parts),
             restored_blocks={source: count for source, count in zip(STORE_SOURCES[1:], lookup.restored, strict=False) if count},
             restore_seconds=lookup.restore_seconds,
         )
@@ -109,31 +92,6 @@ def _add_restore(record: pb.RequestRecord, lookup: pb.CacheLookup, end: float) -
     position = next((index for index, each in enumerate(stages) if each.name in ("prefill", "decode")), len(stages))
     restore = pb.RequestStage(name="restore", start_seconds=start, end_seconds=end, detail=f"{detail} on {lookup.instance}")
     record.stages.insert(position, restore)
-
-
-async def _refine(
-    fleet: Fleet, members: Sequence[Member], worker: WorkerInfo, lookup: Lookup, looked_up_at: float
-) -> tuple[tuple[LookupPart, ...], str]:
-    """Search for blocks that were cached under other key parameters before the lookup. Return the parts, and any obstacle."""
-
-    async def search(guess: Guess) -> list[Sighting]:
-        wanted = PromptKeys(lookup.request, guess.namespace, guess.fingerprint, guess.block_tokens)
-        if not (keys := await fleet.call(Pool(worker.target, worker.target), api.GET_PROMPT_KEYS, wanted)):
-            return []
-        older = FindBlocks(keys, time.monotonic() - looked_up_at)
-        found, _ = await fan_out(members, lambda each: fleet.call(each.stores[0], api.FIND_BLOCKS, older))
-        return [Sighting(guess, member.name, num_blocks * guess.block_tokens) for member, num_blocks in found.items()]
-
-    pools = [each.stores[0] for each in members]
-    namespaces = {use.namespace for each in pools if each.status for use in each.status.namespaces}
-    alternatives = guesses(lookup.namespace, worker, namespaces, [each.worker for each in pools if each.worker])
-    if alternatives and worker.role is Role.STORE:
-        return lookup.parts, "only the reference engine keeps recent prompts"
-    try:
-        seen = [sighting for guess in alternatives for sighting in await search(guess)]
-    except KvferryError as error:
-        return lookup.parts, str(error)
-    return refined(lookup.parts, worker.layout.block_tokens, seen), ""
 
 
 def _count_hits(lookups: Iterable[Lookup]) -> int:

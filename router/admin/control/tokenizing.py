@@ -25,7 +25,7 @@ async def tokenize(fleet: Fleet, members: Sequence[Member], model: str, query: p
 def _tokenize_from_files(worker: WorkerInfo, query: pb.PrefixQuery) -> Sequence[int]:
     what = "cannot tokenize the text, because the engines have no API server"
     try:
-        from kvferry.router.backends.reference import schema, tokenizer  # The command line also runs without these libraries.
+        from kvferry.common import tokenizer  # The command line also runs without these libraries.
 
         text = tokenizer.load(Path(worker.model_dir))
     except ImportError as error:
@@ -34,5 +34,5 @@ def _tokenize_from_files(worker: WorkerInfo, query: pb.PrefixQuery) -> Sequence[
         hint = "Mount the model at the engines' path, or search by key, token IDs or request ID."
         raise InvalidRequestError(what, why=error.what, hint=hint, field="text") from error
     if query.chat:
-        return text.chat_prompt([schema.Message(role="user", content=query.text)], worker.context)
+        return text.chat_prompt([{"role": "user", "content": query.text}], worker.context)
     return text.completion_prompt(query.text, worker.context)

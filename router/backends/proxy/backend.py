@@ -61,6 +61,8 @@ class ProxyBackend(ABC, Generic[M]):
     """The instances that sidecars announce or ``--prefill`` and ``--decode`` name. It owns ``session``."""
 
     engine: ClassVar[str]
+    weight_updater: WeightUpdater
+    """Set by the backends whose engines can update their weights."""
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.clock = cluster.clock
@@ -116,14 +118,6 @@ class ProxyBackend(ABC, Generic[M]):
             self.engine,
             self.monitors,
             clock=cluster.clock,
-            registry=cluster.registry,
-            shared=cluster.shared,
-        )
-        self.weight_updater = WeightUpdater(
-            self.weights,
-            self._create_weight_calls(),
-            clock=cluster.clock,
-            peers=cluster.peers,
             registry=cluster.registry,
             shared=cluster.shared,
         )
@@ -373,8 +367,8 @@ class ProxyBackend(ABC, Generic[M]):
     @abstractmethod
     def _create_monitor(self, client: Client, role: Role) -> M: ...
 
-    @abstractmethod
-    def _create_weight_calls(self) -> WeightCalls: ...
+    def _create_weight_updater(self, calls: WeightCalls) -> WeightUpdater:
+        return WeightUpdater(self.weights, calls, clock=self.clock, peers=self.peers, registry=self.registry, shared=self._shared)
 
     def _forget(self, name: str) -> None:
         monitor = self.monitors.pop(name)

@@ -29,7 +29,7 @@ from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import apply_health
 from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import EngineCache
-from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.ranks import RankLoads
@@ -47,8 +47,8 @@ _LARGE_FLEET_MODELS_SECONDS = 10.0
 
 
 def _is_local(engine: str, role: Role) -> bool:
-    """An SGLang server that both prefills and decodes has no transfer backend."""
-    return engine == SGLANG and role is Role.BOTH
+    """Only vLLM hands off KV between instances that both prefill and decode."""
+    return engine != VLLM and role is Role.BOTH
 
 
 class HostPool(NamedTuple):

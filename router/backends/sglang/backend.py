@@ -34,6 +34,7 @@ class SglangBackend(ProxyBackend[Monitor]):
         self._report_stall = cluster.report_stall
         self._running = cluster.running
         super().__init__(cluster, config, session)
+        self.weight_updater = self._create_weight_updater(SglangWeightCalls())
         # A request is never split by choice, so no policy has a choice with one instance per role.
         self.prefixes = PrefixFinder(
             is_predictive=False,
@@ -107,9 +108,6 @@ class SglangBackend(ProxyBackend[Monitor]):
     def _forget(self, name: str) -> None:
         super()._forget(name)
         self.prefixes.forget(name)
-
-    def _create_weight_calls(self) -> SglangWeightCalls:
-        return SglangWeightCalls()
 
     def _create_monitor(self, client: Client, role: Role) -> Monitor:
         return Monitor(

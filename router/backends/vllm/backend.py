@@ -58,6 +58,7 @@ class VllmBackend(ProxyBackend[Monitor]):
         self._acquire = cluster.acquire
         self._report_stall = cluster.report_stall
         super().__init__(cluster, config, session)
+        self.weight_updater = self._create_weight_updater(VllmWeightCalls(self.weights.sign))
         self.overlap = Overlap()
         self.ignores_reserved_fields = config.ignore_reserved_fields
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
@@ -206,9 +207,6 @@ class VllmBackend(ProxyBackend[Monitor]):
     async def _abort_at(self, client: Client, ids: Collection[str], headers: dict[str, str]) -> bool:
         status, _ = await client.fetch(ABORT_PATH, headers, write({"request_ids": list(ids)}))
         return status == 200
-
-    def _create_weight_calls(self) -> VllmWeightCalls:
-        return VllmWeightCalls(self.weights.sign)
 
     def _create_monitor(self, client: Client, role: Role) -> Monitor:
         return Monitor(

@@ -8,7 +8,7 @@ import pytest
 from kvferry.common.terminal import create_console
 from kvferry.launch import runner
 
-LOADING = "loading the model and testing KV transfer between each pair"
+LOADING = "loading the model"
 WARNING = "the sidecar decode-0 refused its engine: the pool cannot hold the engine's blocks [attach]"
 
 

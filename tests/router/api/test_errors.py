@@ -6,8 +6,9 @@ import json
 
 import pytest
 
+from kvferry.common.protocol.http_errors import HTTP, error_body
 from kvferry.errors import Reason, Stage, Where, error_class
-from kvferry.router.api.errors import HTTP, error_body, error_event, error_response
+from kvferry.router.api.errors import error_event, error_response
 
 EXPECTED = {
     Reason.INVALID_REQUEST: 400,

@@ -9,13 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from kvferry.common.metrics import TABLE, Metrics
+from kvferry.common.protocol.generation import REFERENCE
 from kvferry.common.protocol.timing import TokenizeTime
 from kvferry.handoff import HandoffReport
 from kvferry.router.admin.requests import FinishedRequest
 from kvferry.router.admin.series import TimeSeries
 from kvferry.router.admin.slow_paths import HARMLESS_CAUSES, SLOW_PATHS, SlowPathReader
 from kvferry.router.backends.proxy.openings import has_token
-from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import SGLANG, VLLM, Instance, KvFormat, Pair
 from kvferry.router.request.timeline import Timeline
 from kvferry.router.request.ttft import TtftStage, split_ttft
 from kvferry.types import Path, Role

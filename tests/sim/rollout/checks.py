@@ -7,8 +7,8 @@ import json
 import math
 from itertools import pairwise
 
+from kvferry.common.protocol.http_errors import HTTP
 from kvferry.errors import UnknownModelError
-from kvferry.router.api.errors import HTTP
 from tests.sim.rollout import oracle, training_checks, usefulness
 
 # How long a router may count the requests of one that has died.

@@ -26,6 +26,8 @@ from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.payloads.spliced import Outgoing
+from kvferry.security import PeerRole, get_credentials
+from kvferry.security.roles import Principal
 
 _CONNECT_SECONDS = 3.0
 # Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost. Health checks are
@@ -69,9 +71,11 @@ class Session:
 
     Args:
         running: A clock that omits the time in which the router did not run.
+        has_members: The servers belong to the fleet, so that HTTPS uses its mutual TLS.
     """
 
-    def __init__(self, running: Clock | None = None) -> None:
+    def __init__(self, running: Clock | None = None, *, has_members: bool = False) -> None:
+        self._has_members = has_members
         self._running = running or SystemClock()
         self._servers: dict[str, _Server] = {}
         self._sweep: asyncio.TimerHandle | None = None
@@ -90,7 +94,7 @@ class Session:
             PeerUnavailableError: The connection failed.
         """
         if (server := self._servers.get(url)) is None:
-            server = self._servers[url] = _Server(url)
+            server = self._servers[url] = _Server(url, is_member=self._has_members)
         head = server.build_head(path, headers, body)
         dropped = ""
         if connection := server.take_idle():
@@ -156,7 +160,8 @@ class Session:
 class _Server:
     """One base URL. ``idle`` has its idle connections with their expiry times, oldest first."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, is_member: bool) -> None:
+        self._is_member = is_member
         self.name = redact(url)
         self.loop = asyncio.get_running_loop()
         self.idle: deque[tuple[float, Connection]] = deque()
@@ -222,10 +227,14 @@ class _Server:
             plain, connection = await self.loop.create_connection(partial(Connection, self.name, on_idle), address, self._port)
         if self._url.scheme == "https":
             name = self._host.rstrip(".")
+            credentials = get_credentials() if self._is_member else None
+            context = credentials.get().client if credentials else create_tls_context()
             try:
-                secure = await self.loop.start_tls(plain, connection, create_tls_context(), server_hostname=name)
+                secure = await self.loop.start_tls(plain, connection, context, server_hostname=name)
                 if secure is None:  # asyncio's own loop returns this if the connection has closed since the handshake.
                     raise ConnectionResetError("the server disconnected")
+                if credentials and PeerRole.SIDECAR not in Principal.from_certificate(secure.get_extra_info("peercert")).roles:
+                    raise ConnectionError("the server's certificate lacks the role sidecar")
             except BaseException:
                 plain.abort()
                 raise

@@ -31,7 +31,7 @@ from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, estimate
 from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.fleet.cached_runs import remember_salt
-from kvferry.router.fleet.instances import VLLM
+from kvferry.router.fleet.instances import SGLANG, VLLM
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.payloads.raw import retain
 from kvferry.router.request.tokens import Tokens, hash_keys
@@ -74,7 +74,7 @@ class PrefixFinder:
 
     Args:
         is_predictive: The policy has options even with one instance per role, so a lookup is always worth its cost.
-        engine: The kind of the instances. Only the stores of vLLM are searched.
+        engine: The kind of the instances. The stores of SGLang are not searched, because a router cannot compute their keys.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class PrefixFinder:
             self._monitors[name] = self._publishers[name] = monitor
         if not (monitor.has_prefix_cache or monitor.store):
             self._without_cache.add(name)
-        if self._engine == VLLM and (store := monitor.store) and (worker := store.worker):
+        if self._engine != SGLANG and (store := monitor.store) and (worker := store.worker):
             self._monitors[name] = monitor
             self._owners[store.address] = name
             space = _KeySpace(monitor.instance.models[0], worker.fingerprint, worker.layout.block_tokens, store.key_salt)

@@ -2,62 +2,44 @@
 
 from __future__ import annotations
 
-import posixpath
 import secrets
 from dataclasses import dataclass
-from pathlib import PurePosixPath
 
 from kvferry.common.protocol.generation import SamplingParams
+from kvferry.common.tokenizer import ModelText
 from kvferry.errors import ContextLengthError, InvalidRequestError
 from kvferry.keys import Namespace
-from kvferry.router.backends.reference.schema import ChatBody, CompletionBody
-from kvferry.router.backends.reference.tokenizer import ModelText
+from kvferry.workers.reference.schema import ChatBody, CompletionBody
 
 _DEFAULT_COMPLETION_TOKENS = 16
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Job:
-    """A validated and tokenized request. ``arrived`` and ``deadline`` are times on the router's clock."""
+    """A validated and tokenized request. ``num_cached`` is set once the store has been asked for its prompt."""
 
-    id: str
-    model: str
     namespace: Namespace
     prompt: tuple[int, ...]
     sampling: SamplingParams
-    stops: tuple[str, ...]
-    streams: bool
-    arrived: float
-    deadline: float
+    num_cached: int = 0
 
 
-def names_directory(name: str, model_dir: str) -> bool:
-    """Return whether ``--model name`` can have resolved to ``model_dir``, as a hub name or as a path.
-
-    The worker's home and working directories are unknown here, so a relative path matches by its trailing components.
-    """
-    actual = PurePosixPath(posixpath.normpath(model_dir)).parts
-    if actual[-3:-1] == ("models--" + name.replace("/", "--"), "snapshots"):
-        return True
-    typed = tuple(part for part in PurePosixPath(posixpath.normpath(name)).parts if part not in ("..", "~"))
-    return not typed or actual[-len(typed) :] == typed
-
-
-def prompt_ids(body: ChatBody | CompletionBody, text: ModelText, context: int) -> tuple[int, ...]:
+def prompt_ids(body: ChatBody | CompletionBody, text: ModelText, vocab_size: int, context: int) -> tuple[int, ...]:
     """Tokenize the prompt. Raises InvalidRequestError, or ContextLengthError if no output token fits into ``context``."""
     if isinstance(body, ChatBody):
         field = "messages"
-        ids = text.chat_prompt(body.messages, context)
+        ids = text.chat_prompt([message.model_dump(exclude_none=True) for message in body.messages], context)
     elif isinstance(body.prompt, str):
         field = "prompt"
         ids = text.completion_prompt(body.prompt, context)
     else:
         field = "prompt"
         ids = body.prompt
-        if max(ids) >= text.tokens:
-            raise InvalidRequestError(
-                f"prompt: contains token ID {max(ids)}, but the model's largest ID is {text.tokens - 1}", field="prompt"
-            )
+    num_ids = min(text.tokens, vocab_size)
+    if max(ids) >= num_ids:
+        raise InvalidRequestError(
+            f"{field}: contains token ID {max(ids)}, but the model's largest ID is {num_ids - 1}", field=field
+        )
     if len(ids) >= context:
         raise ContextLengthError(
             f"{field}: has {len(ids)} tokens, and the model's maximum context length is {context} tokens, including the output",
@@ -79,12 +61,15 @@ def sampling(body: ChatBody | CompletionBody, prompt_tokens: int, context: int) 
             field=field,
         )
     top_logprobs = (body.top_logprobs or 0 if body.logprobs else None) if isinstance(body, ChatBody) else body.logprobs
+    if requested is None:
+        requested = room if chat else min(_DEFAULT_COMPLETION_TOKENS, room)
+    default_seed = body.kvferry.seed if body.kvferry else secrets.randbits(63)
     return SamplingParams(
+        max_length=prompt_tokens + requested,
         temperature=1.0 if body.temperature is None else body.temperature,
         top_p=1.0 if body.top_p is None else body.top_p,
         top_k=body.top_k or 0,
-        seed=secrets.randbits(63) if body.seed is None else body.seed % 2**64,
-        max_tokens=requested if requested is not None else room if chat else min(_DEFAULT_COMPLETION_TOKENS, room),
+        seed=default_seed if body.seed is None else body.seed % 2**64,
         stop_token_ids=tuple(body.stop_token_ids or ()),
         ignore_eos=bool(body.ignore_eos),
         top_logprobs=top_logprobs,

@@ -2,7 +2,7 @@
 
 The environment matches the one Hugging Face documents: trimmed blocks, ``break``/``continue``, ``tojson``, ``raise_exception``
 and ``strftime_now``. It is sandboxed because model files are untrusted. Using transformers instead would import torch, which
-costs each router 5 s of CPU and 400 MB.
+costs a router 5 s of CPU and 400 MB.
 """
 
 from __future__ import annotations

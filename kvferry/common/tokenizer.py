@@ -1,24 +1,17 @@
-"""Loads and caches tokenizers from the workers' model directories."""
+"""Loads the tokenizer and the chat template of a model directory."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from jinja2 import TemplateError
 from tokenizers import Tokenizer
 
-from kvferry.common.waiting import shield
+from kvferry.common.chat_template import ChatTemplate, find_template
 from kvferry.errors import ContextLengthError, InvalidRequestError, ModelFilesError
-from kvferry.node import WorkerInfo
-from kvferry.router.backends.reference.chat_template import ChatTemplate, find_template
-from kvferry.router.backends.reference.schema import Message
-
-log = logging.getLogger(__name__)
 
 _REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 
@@ -40,15 +33,14 @@ class ModelText:
         """
         return self._encode(text, limit, "prompt", add_special_tokens=True)
 
-    def chat_prompt(self, messages: Sequence[Message], limit: int) -> tuple[int, ...]:
+    def chat_prompt(self, messages: Sequence[Mapping[str, Any]], limit: int) -> tuple[int, ...]:
         """Apply the chat template and tokenize the result. Raises InvalidRequestError or ContextLengthError."""
         if self._template is None:
             raise InvalidRequestError(
                 "messages: the model has no chat template", hint="Send a plain prompt to /v1/completions.", field="messages"
             )
-        conversation = [message.model_dump(exclude_none=True) for message in messages]
         try:
-            text = self._template.render(conversation)
+            text = self._template.render(messages)
         except TemplateError as error:
             raise InvalidRequestError(
                 "messages: the model's chat template refuses the conversation", why=str(error), field="messages"
@@ -117,33 +109,14 @@ _BYTE_OF = _byte_level_alphabet()
 
 def load(model_dir: Path) -> ModelText:
     """Load a tokenizer and chat template from local files. Raises ModelFilesError."""
-    hint = "Routers need the tokenizer at the workers' path."
     try:
         if not model_dir.is_dir():
-            raise ModelFilesError(f"there is no model directory {model_dir}", hint=hint)
+            raise ModelFilesError(f"there is no model directory {model_dir}")
     except OSError as error:
-        raise ModelFilesError(f"the model directory {model_dir} cannot be read", why=str(error), hint=hint) from error
+        raise ModelFilesError(f"the model directory {model_dir} cannot be read", why=str(error)) from error
     template = find_template(model_dir)
     try:
         return ModelText(Tokenizer.from_str((model_dir / "tokenizer.json").read_text("utf-8-sig")), template)
     except Exception as error:  # the library raises bare Exceptions for whatever is wrong with the file
-        hint = "Routers need the model's tokenizer.json."
+        hint = "The model directory needs a tokenizer.json."
         raise ModelFilesError(f"the tokenizer in {model_dir} cannot be loaded", why=str(error), hint=hint) from error
-
-
-class Tokenizers:
-    """Caches one :class:`ModelText` per model. Loading runs in a thread and is retried after a failure."""
-
-    def __init__(self) -> None:
-        self._loads: dict[tuple[str, str], asyncio.Task[ModelText]] = {}
-
-    async def of(self, worker: WorkerInfo) -> ModelText:
-        """Return the tokenizer of the model that ``worker`` serves. Raises ModelFilesError."""
-        key = (worker.model_dir, worker.fingerprint.revision)
-        task = self._loads.get(key)
-        if task is None or (task.done() and (task.cancelled() or task.exception() is not None)):
-            task = asyncio.create_task(asyncio.to_thread(load, Path(worker.model_dir)))
-            self._loads[key] = task
-            log.info("loading the tokenizer of %s from %s", worker.model, worker.model_dir)
-        # One client's disconnect must not cancel a load that other requests are waiting for.
-        return await shield(task)

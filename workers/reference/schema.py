@@ -1,4 +1,4 @@
-"""Request bodies that the reference backend accepts, validated field by field.
+"""Request bodies that the reference engine accepts, validated field by field.
 
 An OpenAI or vLLM field that would change the response is either implemented or refused by name. Other fields are ignored,
 because clients send many that are only metadata.
@@ -6,9 +6,11 @@ because clients send many that are only metadata.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, TypeVar
 
+import msgspec
 from pydantic import (
     AfterValidator,
     BaseModel,
@@ -19,10 +21,11 @@ from pydantic import (
     ValidationError,
     model_validator,
 )
-from pydantic_core import PydanticCustomError
+from pydantic_core import PydanticCustomError, from_json
 
+from kvferry.common.protocol.generation import Order
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.tenants import MAX_NAMESPACE
+from kvferry.keys import Namespace
 
 _MAX_STOPS = 4
 _MAX_STOP_CHARACTERS = 1024
@@ -174,11 +177,16 @@ class _Body(BaseModel):
     ignore_eos: bool | None = None
     return_token_ids: _Flag = False
     user: str | None = None
-    kv_namespace: Annotated[str, Field(max_length=MAX_NAMESPACE)] | None = None
+    kvferry: Annotated[Order | None, PlainValidator(lambda value: msgspec.convert(value, Order))] = None
     cache_salt: str | None = None
     presence_penalty: float | None = None
     frequency_penalty: float | None = None
     logit_bias: dict[str, float] | None = None
+
+    @property
+    def namespace(self) -> Namespace:
+        """The tenant and its salt, which the router has combined in ``cache_salt``."""
+        return Namespace(self.cache_salt or "")
 
     @model_validator(mode="after")
     def _check(self) -> _Body:
@@ -235,6 +243,14 @@ def parse_body(cls: type[B], body: bytes) -> B:
         return cls.model_validate_json(body)
     except ValidationError as error:
         raise _refusal(error) from error
+
+
+def parse_either(body: bytes) -> ChatBody | CompletionBody:
+    """As :func:`parse_body`, for a route that takes a chat or a completion."""
+    with contextlib.suppress(ValueError, TypeError):  # parse_body reports malformed bodies.
+        if "messages" in from_json(body):
+            return parse_body(ChatBody, body)
+    return parse_body(CompletionBody, body)
 
 
 def _refusal(error: ValidationError) -> InvalidRequestError:
