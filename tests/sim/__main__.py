@@ -10,7 +10,8 @@ from rich.console import Console
 from rich.progress import MofNCompleteColumn, Progress, TimeElapsedColumn
 
 from tests.sim.faults import parse
-from tests.sim.many import new_seeds, simulate
+from tests.sim.many import simulate
+from tests.sim.seeds import new_seeds
 from tests.sim.shrink import replay_line, shrunk
 from tests.sim.world import plan_of, run
 

@@ -20,14 +20,19 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
+from kvferry.common.waiting import move_on_after
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
-from kvferry.handoff import DataEndpoint, PagesReady
+from kvferry.handoff import DataEndpoint, Grant, PagesReady
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.layout import Layout
 from kvferry.native.status import Status
 from kvferry.node import RailUse
-from kvferry.transfer.plan import require_compatible, require_same_fingerprint
+from kvferry.transfer import native
+from kvferry.transfer.integrity.checksummer import ChecksumCallback
+from kvferry.transfer.integrity.checksums import checksummed
+from kvferry.transfer.plan import Blocks, require_compatible, require_same_fingerprint
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head
+from kvferry.transfer.send.link import Link
 from kvferry.transfer.transport import Batch, Completion, Offsets, TrafficClass
 from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, OwnerId, Path, RequestId, decode_owner, prefill_owner
 from tests.fakes.transport import one_by_one
@@ -502,6 +507,42 @@ class DataNet:
 
     def later(self, process: Process | None, callback: Callable[..., object], *arguments: Any) -> None:
         self.at(self.loop.time() + self.latency(), process, callback, *arguments)
+
+
+class Checks:
+    """A checksummer whose thread takes as long as a message."""
+
+    def __init__(self, net: DataNet, process: Process, layout: Layout, memory: Bytes) -> None:
+        self._net = net
+        self._process = process
+        self._layout = layout
+        self._memory = memory
+
+    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback) -> None:
+        def compute() -> None:
+            told(native.checksums(self._memory, *checksummed(self._layout, blocks, target, grant)))
+
+        self._net.later(self._process, compute)
+
+    def close(self) -> None:
+        """What is being read is of no consequence."""
+
+
+def run_link(process: Process, link: Link) -> None:
+    """Stand in for the link's thread."""
+    carrier = link.carrier
+    assert isinstance(carrier, SimLink)
+
+    async def turn() -> None:
+        while not link.ended:
+            carrier.signal.clear()
+            link.turn(0.0)
+            for handoff in link._handoffs:
+                handoff.session.check_invariants()
+            async with move_on_after(link.patience()):
+                await carrier.signal.wait()
+
+    _ = process.start(turn())
 
 
 def flip_bit(data: Bytes | bytearray, chance: Random) -> None:

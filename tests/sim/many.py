@@ -7,15 +7,8 @@ import multiprocessing
 import os
 from collections.abc import Callable, Iterable
 from concurrent.futures import ProcessPoolExecutor
-from random import SystemRandom
 
 from tests.sim.world import Result, World, plan_of, run
-
-
-def new_seeds(count: int) -> range:
-    """Seeds that hardly anybody has tried before."""
-    first = SystemRandom().randrange(10**9)
-    return range(first, first + count)
 
 
 def simulate(seeds: Iterable[int], advance: Callable[[], None] = lambda: None) -> list[Result]:

@@ -24,7 +24,7 @@ from kvferry.common.metrics import Metrics
 from kvferry.config import PathPolicy, Placement
 from kvferry.control import Attached
 from kvferry.errors import KvferryError, PeerUnavailableError
-from kvferry.handoff import DataEndpoint, Grant
+from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.blocks import store as store_module
 from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
@@ -49,17 +49,12 @@ from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.cluster import Cluster
 from kvferry.router.main import DirectoryService
 from kvferry.transfer import engine as engine_module
-from kvferry.transfer import native
 from kvferry.transfer.engine import Engine
-from kvferry.transfer.integrity.checksummer import ChecksumCallback
-from kvferry.transfer.integrity.checksums import checksummed
 from kvferry.transfer.native import Doorbell
-from kvferry.transfer.plan import Blocks
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.send import scheduler
-from kvferry.transfer.send.link import Link
 from kvferry.types import GrantId, Incarnation, NodeAddress, NodeId, Path, Role, Verify
 from kvferry.workers import attachment as attachment_module
 from kvferry.workers.attachment import Attachment, keep_attached
@@ -70,10 +65,11 @@ from tests.sim.control_net import ControlNet
 from tests.sim.data_net import (
     MOST_BYTES_OF_LINK,
     MOST_BYTES_ON_WAY,
+    Checks,
     DataNet,
     DataPort,
-    SimLink,
     SimTransport,
+    run_link,
 )
 from tests.sim.engine import SimEngine
 from tests.sim.loop import Life, Process, SimClock, SimLoop
@@ -98,25 +94,6 @@ class Place:
     machine: str
     paths: PathPolicy
     verify: Verify = Verify.FULL
-
-
-class Checks:
-    """A checksummer whose thread takes as long as a message."""
-
-    def __init__(self, net: DataNet, process: Process, layout: Layout, memory: Bytes) -> None:
-        self._net = net
-        self._process = process
-        self._layout = layout
-        self._memory = memory
-
-    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback) -> None:
-        def compute() -> None:
-            told(native.checksums(self._memory, *checksummed(self._layout, blocks, target, grant)))
-
-        self._net.later(self._process, compute)
-
-    def close(self) -> None:
-        """What is being read is of no consequence."""
 
 
 class _Bell(Doorbell):
@@ -301,22 +278,6 @@ class _Repeated:
         if bits <= 32 or self.before is None:
             return self.chance.getrandbits(bits)
         return max(0, self.before._grant - self.chance.randint(0, 3))
-
-
-def run_link(process: Process, link: Link) -> None:
-    """Stand in for the link's thread."""
-    carrier = link.carrier
-    assert isinstance(carrier, SimLink)
-
-    async def turn() -> None:
-        while not link.ended:
-            carrier.signal.clear()
-            link.turn(0.0)
-            for handoff in link._handoffs:
-                handoff.session.check_invariants()
-            await _either(carrier.signal, link.patience())
-
-    _ = process.start(turn())
 
 
 async def run_directory(process: Process, control: ControlNet, directory: EmbeddedDirectory) -> None:

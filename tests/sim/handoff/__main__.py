@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from tests.sim.handoff.planted import PLANTED, plant
 from tests.sim.handoff.scenarios import SCENARIOS
 from tests.sim.handoff.world import World
-from tests.sim.many import new_seeds
+from tests.sim.seeds import new_seeds
 
 
 def main():

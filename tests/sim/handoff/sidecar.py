@@ -24,10 +24,9 @@ from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import Incarnation, NodeAddress, NodeId, Path
 from tests.sim.checked_store import CheckedStore
-from tests.sim.data_net import DataPort, SimTransport
+from tests.sim.data_net import Checks, DataPort, SimTransport, run_link
 from tests.sim.handoff.plan import Direct
 from tests.sim.loop import Process, SimClock
-from tests.sim.nodes import Checks, run_link
 
 _ARENA_BYTES = 1 << 16
 

@@ -18,7 +18,7 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
 from tests.sim.load.plan import draw_plan, get_load
 from tests.sim.load.planted import LIKELY_LOADS, PLANTED, plant
 from tests.sim.load.world import World
-from tests.sim.many import new_seeds
+from tests.sim.seeds import new_seeds
 
 # aiohttp's caches keep the routers of past runs alive, so a worker exits instead of collecting garbage.
 _SEEDS_PER_WORKER = 25

@@ -13,7 +13,6 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     # Tokens are hashes, and the router iterates over sets of names. A replay must repeat both.
     os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
 
-from tests.sim.many import new_seeds
 from tests.sim.rollout.fatal_plans import add_crashes
 from tests.sim.rollout.plain_servers import add_plain_servers
 from tests.sim.rollout.plan import draw_plan
@@ -21,6 +20,7 @@ from tests.sim.rollout.planted import PLANTED, plant
 from tests.sim.rollout.stalled_links import add_stalled_link
 from tests.sim.rollout.training_plans import add_trainer
 from tests.sim.rollout.world import World
+from tests.sim.seeds import new_seeds
 
 
 def main():

@@ -16,7 +16,7 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
 
 from kvferry.common import open_files
-from tests.sim.many import new_seeds
+from tests.sim.seeds import new_seeds
 from tests.sim.store.fleet.plan import draw_fleet_plan
 from tests.sim.store.fleet.world import FleetWorld
 from tests.sim.store.hybrids import HybridWorld, draw_hybrid_plan

@@ -48,10 +48,9 @@ from kvferry.workers.client.store import blocks as store
 from kvferry.workers.session import holds
 from tests.sim.channels import ChannelNet
 from tests.sim.control_net import TICK
-from tests.sim.data_net import DataNet, DataPort, SimLink, SimTransport
+from tests.sim.data_net import DataNet, DataPort, SimLink, SimTransport, run_link
 from tests.sim.faults import NONE
 from tests.sim.loop import Life, current
-from tests.sim.nodes import run_link
 from tests.sim.store.bucket import ObjectStore
 from tests.sim.store.drives import FileSystem
 from tests.sim.store.growing import Growing

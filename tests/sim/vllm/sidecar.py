@@ -23,9 +23,8 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import Incarnation, NodeAddress, NodeId, Path
-from tests.sim.data_net import DataPort, SimTransport
+from tests.sim.data_net import DataPort, SimTransport, run_link
 from tests.sim.loop import Process, SimClock
-from tests.sim.nodes import run_link
 
 
 class _Port(DataPort):
