@@ -148,7 +148,7 @@ class RouterApi:
         return session is not None and session.has_admin_key
 
     async def serves_admin_api(self) -> bool:
-        """Return whether AdminService responds, which it does not in version 0.1. Raises UnauthenticatedError for a wrong key."""
+        """Return whether AdminService responds. Raises UnauthenticatedError for a wrong key."""
         return await self._fetch_session() is not None
 
     async def _fetch_session(self) -> pb.GetSessionResponse | None:

@@ -78,9 +78,9 @@ def _plan_interruption(session: Session, check: Check, pair: Pair, arrivals: Cou
     if check is Check.MOVE:
         decodes.discard(source)
     # Without a trail, a stream continues as a longer prompt, which any instance can sketch.
-    able = [name for name in decodes if session.engines[name].audits_resumed or not has_trails]
+    able = [name for name in decodes if session.engines[name].has_trails or not has_trails]
     if not able:
-        why = "it needs a destination with trails and a current kvferry" if decodes else "there is no other decode instance"
+        why = "it needs a destination with trails" if decodes else "there is no other decode instance"
         return _plan_row(check, source, SKIPPED, why)
     name = min(able, key=lambda each: (each == source, each == prefill, arrivals[each], each < source, each))
     arrivals[name] += 1
@@ -154,8 +154,7 @@ async def _check_interruption(session: Session, check: Check, label: str, pair: 
     await session.refresh_features()
     limits = _list_off(session, source, OptionalFeature.MOVES_WITH_KV)
     limits += _list_off(session, destination.name, OptionalFeature.MOVES_WITH_KV)
-    # An earlier release does not report its limits.
-    if session.engines[source].audits_resumed and not any(each.expected for each in limits):
+    if not any(each.expected for each in limits):
         return [judge_route(check.value, label, [answer], _MOVED_WITHOUT_KV)]
     row = judge_route(check.value, label, [answer])
     return [replace(row, detail=f"KV computed again, {row.detail}")]

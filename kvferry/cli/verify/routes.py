@@ -32,7 +32,6 @@ NUM_LOAD_PROMPTS = 9
 
 _MIN_SGLANG_HIT_TOKENS = 320  # HiCache does not fetch fewer than 256 by default.
 _OBJECT_TOKENS = 4096  # A sidecar reads objects only if that is faster than computing them.
-_DIRECTORY_SECONDS = 2.5  # Sidecars up to release 0.7 report new blocks to the directory every second.
 _MAX_PEERS = 4
 _NUM_ABORTS = NUM_LOAD_PROMPTS // 3
 _MAX_ABORT_SECONDS = 0.2
@@ -250,8 +249,6 @@ async def _isolate(
         await session.evict_whole(name, tokens, "host" if check is Check.DISK else "")
     if has_objects and check in (Check.DISK, Check.PEER):
         await session.evict_objects(model, tokens, name)
-    if check is Check.PEER:
-        await asyncio.sleep(_DIRECTORY_SECONDS)
     return ""
 
 

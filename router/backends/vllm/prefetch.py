@@ -25,7 +25,7 @@ from kvferry.types import NodeAddress
 log = logging.getLogger(__name__)
 
 _CALL_SECONDS = 1.0
-# How long a store gets no prefetches after a failed call, and after one that its sidecar is too old to serve.
+# How long a store gets no prefetches after a failed call.
 _PAUSE_SECONDS = 5.0
 
 

@@ -139,7 +139,6 @@ async def test_verify_skips_a_peer_that_computes_different_block_keys(monkeypatc
         return response(outcome="right", origins=[origin], coverage={})
 
     monkeypatch.setattr(session_module, "_POLL_SECONDS", 0)
-    monkeypatch.setattr(routes, "_DIRECTORY_SECONDS", 0)
     session = Session(SimpleNamespace(call=call))
     for name in key_of:
         session.instances[name] = pb.Instance(engine="vllm", tiers=[pb.TierUsage(tier="host")])

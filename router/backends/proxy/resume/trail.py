@@ -102,9 +102,7 @@ class Trail:
     def get_headers(self, action: Action | None = None, offer: Offer | None = None, *, is_move: bool = False) -> dict[str, str]:
         """Return the headers of a request with ``action``. The default is that of the decode request."""
         action = action or (Action.RESUME if self.is_resumed else Action.RECORD)
-        # An engine of release 0.4 would take a prefill for the request whose KV it hands off, which still runs there.
-        id_ = f"{self._id}-prefill" if action is Action.PREFILL else self._id
-        value = f"{action} {id_} {_encode(offer).decode()}" if offer else f"{action} {id_}"
+        value = f"{action} {self._id} {_encode(offer).decode()}" if offer else f"{action} {self._id}"
         features = f"{Feature.SILENT}, {Feature.MOVE}" if is_move else Feature.SILENT
         return {ACTION_HEADER: value, FEATURES_HEADER: features}
 
