@@ -44,8 +44,8 @@ from kvferry.router.shared.saved import SavedTopics
 
 log = logging.getLogger(__name__)
 
-# Without --request-timeout, streams from a worker that is no longer announced get this long to finish.
-_UNLISTED_CHANNEL_SECONDS = 3600.0
+# How long the channel to a sidecar that is no longer announced stays open after its last call.
+_UNLISTED_CHANNEL_SECONDS = 60.0
 # How long aborted requests may take to send their errors.
 _ABORT_SECONDS = 1.0
 
@@ -58,7 +58,7 @@ class Router:
         metrics = Metrics()
         self.authenticator = Authenticator(config, metrics, keys)
         self._tls = create_server_context(config.http_cert_file, config.http_key_file, metrics)
-        channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
+        channels = Channels(clock, idle_seconds=_UNLISTED_CHANNEL_SECONDS)
         policy = create_policy(config.placement, config.placement_plugin, config.tpot_objective)
         self.cluster = Cluster(directory, channels, clock, metrics, policy)
         self.cluster.cipher.list_secrets = self.authenticator.list_secrets

@@ -20,7 +20,6 @@ from kvferry.common.waiting import wait_for_event
 from kvferry.errors import (
     CancelledByCallerError,
     ChecksumMismatchError,
-    ContextLengthError,
     InternalError,
     KvferryError,
     NoWorkersError,
@@ -42,7 +41,7 @@ from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.fleet.listings import Listings
 from kvferry.router.fleet.loading import MAX_LOADING_SECONDS, Loading
-from kvferry.router.fleet.records import PairState, Record
+from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.fleet.suspensions import Suspensions
@@ -72,9 +71,7 @@ _REAPPLY_SECONDS = 60.0
 # A sidecar reconnects to a restarted directory within 1 s, and repeats its announcement within another 2 s.
 _ANNOUNCE_SECONDS = 5.0
 _MAX_NODES_IN_ONE_STEP = 1024
-_MIN_CONCURRENT_PROBES = 4
-_INSTANCES_PER_PROBE = 16
-# How long a request waits for workers that have served before. A worker restarts in 10 to 20 seconds.
+# How long a request waits for instances that have vanished from the directory, or that are scaled to zero.
 _ABSENCE_SECONDS = 60.0
 _NO_PAIR = "no compatible prefill/decode pair is ready"
 _SEE_READY = "See /ready for the state of each instance, and retry."
@@ -241,22 +238,14 @@ class Cluster:
         the router loses meanwhile extends ``deadline``.
 
         Raises:
-            ContextLengthError: The prompt exceeds the capacity of every current and recent pair.
             NoWorkersError: No instances became available in time, or those that are left cannot work together.
         """
         started = self.clock.now()
         while (flight := self.scheduler.place(demand, failures, self.clock.now(), self.rng)) is None:
-            max_tokens = self.registry.max_tokens(demand.model)
-            if max_tokens is not None and demand.num_tokens > max_tokens and any(self.registry.find_ready(demand.model)):
-                raise ContextLengthError(
-                    f"prompt: needs KV blocks for {demand.num_tokens} tokens, which exceeds the KV capacity of every pair",
-                    hint="Shorten the prompt, or start sidecars with a larger --pool-bytes.",
-                    field="prompt",
-                )
             if error := self._explain_mismatch(demand, failures):
                 raise error
             is_expected = self.registry.is_away(demand.model) or self.on_demand.find_base(demand.model) is not None
-            may_return = (max_tokens is not None or is_expected) and not failures.decodes
+            may_return = is_expected and not failures.decodes
             now = started + self.running.count_running(started)
             max_absence = started + _ABSENCE_SECONDS
             paused = self._list_awaited(demand, failures)
@@ -375,21 +364,8 @@ class Cluster:
             )
             causes += (each.error for each in serving if each.error)
             return NoWorkersError(_NO_PAIR, where=Where(stage=Stage.ADMISSION), why=str(causes[0]) if causes else "", hint=hint)
-        if not demand.num_tokens:
-            why = explain_unannounced(self.registry.find_starting_nodes())
-            return NoWorkersError("no decode instance is registered", where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
-        statuses = [status for status in self.registry.statuses() if status.pair.model == demand.model]
-        why = (
-            "the workers with enough capacity are unavailable" if statuses else "no compatible prefill/decode pair is registered"
-        )
-        if not statuses:
-            causes = [each.error for each in self.registry.incompatible() if demand.model in each.decode.models]
-            why = str(causes[0]) if causes else why
-        if unready := [status for status in statuses if status.state is not PairState.READY]:
-            example = min(unready, key=lambda status: demand.num_tokens > status.pair.max_tokens)
-            why = f"{example.pair}: {example.error or 'its first probe has not finished'}"
-        what = f"no pair of workers is ready for model {demand.model} with capacity for {demand.num_tokens} tokens"
-        return NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
+        why = explain_unannounced(self.registry.find_starting_nodes())
+        return NoWorkersError("no decode instance is registered", where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
 
     @restarting("directory polling")
     async def _poll(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
@@ -422,8 +398,7 @@ class Cluster:
                     self._apply_instances(backend)
                     await asyncio.sleep(0)
                     self._start_probes(backend, tasks)
-                    workers = {node.worker.target for node in listing if node.worker}
-                    await self.channels.close_idle(workers | {node.control for node in listing})
+                    await self.channels.close_idle({node.control for node in listing})
                 self.registry.expire(self.clock.now())
                 self._check_surveyed()
             await asyncio.sleep(_POLL_SECONDS)
@@ -433,24 +408,22 @@ class Cluster:
             return
         if self.has_new_directory and self.running.count_running(self._started_at) < _ANNOUNCE_SECONDS:
             return
-        self._has_surveyed = all(each.was_probed or not any(each.pairs) for each in self.registry.records.values())
+        self._has_surveyed = all(each.was_probed for each in self.registry.records.values())
 
     def _start_probes(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
-        limit = max(_MIN_CONCURRENT_PROBES, len(self.registry.records) // _INSTANCES_PER_PROBE)
-        if pairs := self.registry.take_due(self.clock.now(), limit):
+        if pairs := self.registry.take_due(self.clock.now()):
             _ = tasks.create_task(gather_paced(partial(self._probe, backend), pairs))
 
     async def _probe(self, backend: Backend, pair: Pair) -> None:
-        started = self.clock.now()
         record = self.registry.records.get(pair.decode.name)
         was_paused = record is not None and record.is_paused
+        result: KvferryError | None = None
         try:
-            result: HandoffReport | KvferryError | None = await backend.probe(pair)
+            await backend.probe(pair)
+        except OverloadedError:  # The router is out of descriptors.
+            self.registry.skip_probe(pair, self.clock.now())
+            return
         except KvferryError as error:
-            # A health check counts only running time, and is overloaded only if the router is out of descriptors.
-            if isinstance(error, OverloadedError) if pair.decode.standalone else self.is_own_fault(error, started):
-                self.registry.skip_probe(pair, self.clock.now())
-                return
             result = error
         except Exception as error:  # noqa: BLE001 - Without a result, the pair would never be probed again.
             report_failure("health checks", error)
@@ -463,21 +436,17 @@ class Cluster:
         if record is not None and was_paused and not record.is_paused:
             self._notify()
 
-    def _record_probe(self, pair: Pair, result: HandoffReport | KvferryError | None) -> None:
-        if self.registry.record_probe(pair, result, self.clock.now()):
+    def _record_probe(self, pair: Pair, error: KvferryError | None) -> None:
+        if self.registry.record_probe(pair, error, self.clock.now()):
             kind = "instance" if pair.is_aggregated else "pair"
             record = self.registry.records.get(pair.decode.name)
-            if isinstance(result, KvferryError) and record and self.loading.is_loading(record, self.clock.now()):
-                log.info("waiting for an instance to load: %s", shown(instance=pair, check=result.why or result.what))
-            elif isinstance(result, KvferryError):
-                log.warning("%s is not ready: %s", kind, shown(**{kind: pair}, error=result))
+            if error and record and self.loading.is_loading(record, self.clock.now()):
+                log.info("waiting for an instance to load: %s", shown(instance=pair, check=error.why or error.what))
+            elif error:
+                log.warning("%s is not ready: %s", kind, shown(**{kind: pair}, error=error))
             else:
                 self.loading.note_ready(pair.decode)
-                log.info(
-                    "%s is ready: %s",
-                    kind,
-                    shown(**{kind: pair}, path=result and result.path.value, bytes=result and result.bytes),
-                )
+                log.info("%s is ready: %s", kind, shown(**{kind: pair}))
                 self._notify()
 
     def _follow_loading(self) -> None:

@@ -346,5 +346,5 @@ def _describe_instances(spec: ClusterSpec, dispatch: Dispatch, adapters: Sequenc
     instances = []
     for name, role in spec.roles.items():
         kv_format = KvFormat(engine=name_engine(dispatch), is_local=dispatch is Dispatch.SGLANG and role is Role.BOTH)
-        instances.append(Instance(name, role, models, kv_format, standalone=True, rack=racks[name], nvlink_domain=domains[name]))
+        instances.append(Instance(name, role, models, kv_format, rack=racks[name], nvlink_domain=domains[name]))
     return instances

@@ -84,10 +84,9 @@ class _Missing(Struct):
     role: Role
     model: str
     engine: str
-    standalone: bool
 
     def build_record(self) -> Record:
-        return Record(Instance(self.name, self.role, (self.model,), KvFormat(engine=self.engine), self.standalone))
+        return Record(Instance(self.name, self.role, (self.model,), KvFormat(engine=self.engine)))
 
 
 class HealthTracker:
@@ -151,7 +150,7 @@ class HealthTracker:
             self._missing.remove(name)
             return
         known = health.record.instance
-        self._missing.put(name, _Missing(known.name, known.role, known.models[0], known.kv_format.engine, known.standalone))
+        self._missing.put(name, _Missing(known.name, known.role, known.models[0], known.kv_format.engine))
 
     def _read_registry(self) -> Iterator[tuple[str, Health]]:
         registry = self._registry
@@ -190,6 +189,4 @@ def _assess(record: Record, registry: Registry, loading: Loading, now: float) ->
     error = next((status.error for side in record.pairs for status in side.values() if status.error), None)
     if error and is_connection_refused(error) and loading.is_loading(record, now):
         return Health(record, "not_ready", f"it is not listening at {redact(record.instance.name)} yet")
-    partner = "decode" if record.instance.role.prefills else "prefill"
-    awaited = "its first health check" if record.instance.standalone else f"a test hand-off with a {partner} instance"
-    return Health(record, "not_ready", redact(str(error)) if error else f"it is waiting for {awaited}")
+    return Health(record, "not_ready", redact(str(error)) if error else "it is waiting for its first health check")

@@ -22,7 +22,6 @@ from kvferry.router.fleet.coverage import assess_models, list_outdated_models
 from kvferry.router.fleet.loading import Loading
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import SharedState
-from kvferry.types import is_probe
 
 _MAX_LINKS = 256
 _MEMBERS_PER_SLICE = 16
@@ -65,7 +64,7 @@ def describe_instances(
         num_unmirrored = num_reported - observed.record.num_mirrored
         instance.num_requests = observed.record.load + max(observed.record.backlog.decodes.num_foreign, num_unmirrored)
         instance.model = instance.model or known.models[0]
-        instance.url = known.name if known.standalone else ""
+        instance.url = known.name
         for off in observed.record.features_off if observed.record.is_ready else ():
             instance.features_off.add(feature=off.feature, reason=off.reason, expected=off.expected)
         if instance.state in ("ready", observed.state):
@@ -172,10 +171,8 @@ def _describe_links(registry: Registry, members: Sequence[Member], instances: Ma
     for status in registry.statuses():
         if not status.pair.is_aggregated:
             link = links[status.pair.prefill.label, status.pair.decode.label]
-            link.path = link.path or (status.report.path.value if status.report else "")
-            if status.state.value != "ready":
-                link.state = status.state.value
-                link.cause = redact(str(status.error or ""))
+            link.state = status.state.value
+            link.cause = redact(str(status.error or ""))
     for each in registry.incompatible():
         links[each.prefill.label, each.decode.label] = pb.Link(state="incompatible", cause=each.error.why)
     for ends, link in links.items():
@@ -185,7 +182,7 @@ def _describe_links(registry: Registry, members: Sequence[Member], instances: Ma
 
 def _suggest(prefill: pb.Instance, decode: pb.Instance, records: Sequence[HandoffRecord]) -> str:
     """Return what a direct path would save on the transfer of median size. Each record is that of one rank."""
-    reports = [each.report for each in records if each.error is None and not is_probe(each.report.request)]
+    reports = [each.report for each in records if each.error is None]
     if not reports:
         return ""
     median = sorted(reports, key=lambda each: each.bytes)[len(reports) // 2]
@@ -193,9 +190,8 @@ def _suggest(prefill: pb.Instance, decode: pb.Instance, records: Sequence[Handof
 
 
 def _summarize(records: Sequence[HandoffRecord]) -> pb.Link:
-    """Summarize one link's transfers. Probes are tiny, so they give the rate only until there are requests."""
-    requests = [each for each in records if not is_probe(each.report.request)]
-    complete = [each.report for each in requests or records if each.error is None]
+    """Summarize one link's transfers."""
+    complete = [each.report for each in records if each.error is None]
     latest = min(records, key=lambda each: each.age_seconds).report
     seconds = sum(each.transfer_seconds for each in complete)
     return pb.Link(
@@ -203,6 +199,6 @@ def _summarize(records: Sequence[HandoffRecord]) -> pb.Link:
         cause=latest.detail,
         path=latest.path.value,
         bytes_per_second=sum(each.bytes for each in complete) / seconds if seconds else 0,
-        num_handoffs=len(requests),
-        num_failed=sum(each.error is not None and not each.is_cancelled for each in requests),
+        num_handoffs=len(records),
+        num_failed=sum(each.error is not None and not each.is_cancelled for each in records),
     )

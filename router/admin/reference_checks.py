@@ -80,8 +80,9 @@ class ReferenceChecks:
         return {each.instance.label: each for name, each in self._backend.monitors.items() if name in records}
 
     def _describe(self, monitor: Monitor, dtype: str) -> pb.EngineDescription:
+        store = monitor.store.worker if monitor.store else None
         description = pb.EngineDescription(
-            block_tokens=monitor.health.block_tokens,
+            block_tokens=store.layout.block_tokens if store else monitor.health.block_tokens,  # Its only prefix cache.
             max_tokens=int(min(monitor.max_context_tokens, monitor.health.num_blocks * monitor.health.block_tokens)),
             vocab_size=monitor.health.vocab_size,
             num_dp_ranks=1,

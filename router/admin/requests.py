@@ -20,7 +20,7 @@ from kvferry.router.api.accounting import find_tenant
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.api.failures import Failure
 from kvferry.router.api.labels import NO_TENANT, UNKNOWN_MODEL, Account
-from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.instances import VLLM, Pair
 from kvferry.router.misses.causes import Miss
 from kvferry.router.request.timeline import Span, Timeline
 from kvferry.router.request.ttft import TtftStage
@@ -315,11 +315,13 @@ def _list_stages(request: FinishedRequest) -> list[Span]:
         busy_until = max(busy_until, span.end)
     prefills = [index for index, each in enumerate(stages) if each.name == "prefill"]
     if (report := request.report) and request.pair and prefills:
-        # A reference worker's prefill call ends with the transfer. Other engines respond first, and send the remainder after.
-        remainder = min(report.tail_seconds, report.transfer_seconds) if request.pair.decode.standalone else 0.0
-        end = min(stages[prefills[-1]].end + report.queue_seconds + remainder, request.arrived + request.seconds)
+        end = stages[prefills[-1]].end
+        # vLLM responds first, and sends the remainder after. The other engines' prefill call ends with the transfer.
+        if request.pair.decode.kv_format.engine == VLLM:
+            end += report.queue_seconds + min(report.tail_seconds, report.transfer_seconds)
+        end = min(end, request.arrived + request.seconds)
         stages.insert(prefills[-1] + 1, Span("transfer", end - report.transfer_seconds, end))
-    if request.pair and request.pair.decode.standalone and stages and stages[-1].name == "decode":
+    if request.pair and stages and stages[-1].name == "decode":
         _start_decode_with_its_work(stages, request)
     return stages
 

@@ -268,7 +268,7 @@ def _list_notes(members: Sequence[Member]) -> Iterator[str]:
             continue
         if member.cache is not None and member.cache.lacks_totals:
             groups[member.cache.lacks_totals].append(member.name)
-        elif member.cache is None and engines:
+        elif member.cache is None and any(not each.url for each in engines):
             groups["Set engine_url on the sidecar, so that the router can read the engine's metrics."].append(member.name)
     for remedy, names in groups.items():
         listed = ", ".join(names[:_MAX_NAMED]) + (f" and {len(names) - _MAX_NAMED} more" if names[_MAX_NAMED:] else "")

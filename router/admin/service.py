@@ -179,7 +179,7 @@ class AdminService:
         self._config = config
         self._admission = admission
         self._vllm_monitors = backend.vllm.monitors
-        self._sglang_monitors = backend.sglang.monitors
+        self._list_monitors = backend.list_monitors
         self._adapter_keepers = backend.vllm.adapters, backend.sglang.adapters
         self._health = HealthTracker(
             self.events,
@@ -416,7 +416,7 @@ class AdminService:
         response.warnings.extend(list_split_warnings(self._list_splits()))
         pools = self._scheduler.pools.pools
         response.warnings.extend(list_speed_warnings(pools, self._clock.now()))
-        monitors = {**self._vllm_monitors, **self._sglang_monitors}
+        monitors = self._list_monitors()
         response.warnings.extend(list_setting_warnings(pools, monitors))
         self._collect_misses()
         response.warnings.extend(list_store_advice(monitors.values(), self._savings.count_misses()))

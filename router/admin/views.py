@@ -12,6 +12,7 @@ import msgspec
 
 from kvferry.common.metrics import Metrics
 from kvferry.common.redact import redact
+from kvferry.common.values import format_count
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffRecord
 from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
@@ -24,7 +25,7 @@ from kvferry.router.fleet.coverage import assess_models, explain_pause, list_gap
 from kvferry.router.fleet.records import Incompatible, PairState, PairStatus, Record
 from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.fleet.registry import Registry
-from kvferry.types import PoolCounts, Role, is_probe, request_of
+from kvferry.types import PoolCounts, Role, request_of
 
 _MAX_HANDOFFS = 40
 _redact_url = lru_cache(maxsize=4096)(redact)
@@ -122,8 +123,8 @@ def _is_ready(registry: Registry, node: NodeInfo) -> bool:
 def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], incompatible: Sequence[Incompatible]) -> str | None:
     if registry.is_directory_only():
         return "this router only hosts the directory for KV stores: no requests go through it"
-    problems = [each.error for each in incompatible if each.decode.standalone]
-    problems += [each.error for each in statuses if each.error and each.pair.decode.standalone]
+    problems = [each.error for each in incompatible]
+    problems += [each.error for each in statuses if each.error]
     if problems:
         return f"degraded: {problems[0]}"
     if stalls := registry.stalled_links.list_warnings():
@@ -135,10 +136,8 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
             return f"degraded: {record.instance.label} gets no requests: {redact(cause)}"
     if paused := [record.instance.label for record in registry.records.values() if record.is_paused]:
         return f"paused: {', '.join(paused)}"
-    # Suspect pairs of announced workers do not count: usually one worker has left and its entry is about to expire.
-    num_new, num_failed = (sum(each.state is wanted for each in statuses) for wanted in (PairState.NEW, PairState.FAILED))
-    if num_new or num_failed:
-        return f"{num_new} probes are pending and {num_failed} have failed"
+    if num_new := sum(each.state is PairState.NEW for each in statuses):
+        return f"waiting for the first health check of {format_count(num_new, 'instance')}"
     gaps = "; ".join(list_gaps(registry))
     if registry.is_ready():
         return gaps or None
@@ -147,8 +146,6 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
         return f"no worker has attached to {starting} yet"
     if not registry.records:
         return "no instance is registered: start an engine whose sidecar uses this router's directory, and wait for it to load"
-    if not statuses:
-        return "no compatible prefill/decode pair is registered"
     return gaps or "no pair is healthy"
 
 
@@ -256,14 +253,13 @@ def _holding(holding: Holding) -> dict[str, Any]:
 
 
 def _pair(status: PairStatus) -> dict[str, Any]:
-    report = status.report
     return {
         "prefill": status.pair.prefill.name,
         "decode": status.pair.decode.name,
         "model": status.pair.model,
         "state": status.state.value,
-        "path": report.path.value if report else None,
-        "probe_bytes": report.bytes if report else None,
+        "path": None,
+        "probe_bytes": None,
         "error": _text(status.error),
     }
 
@@ -277,7 +273,7 @@ def _handoff(record: HandoffRecord) -> dict[str, Any]:
     report = record.report
     return {
         "request": report.request,
-        "probe": is_probe(report.request),
+        "probe": False,
         "source": str(report.source),
         "target": str(report.target),
         "path": report.path.value,

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from kvferry.router.admission.lanes import Lane
 from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.on_demand import OnDemand
-from kvferry.router.admission.queue import Entry
 from kvferry.router.admission.room import (
     Room,
     awaits_first_timing,
@@ -25,7 +24,6 @@ from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import Role
 
-_STARVATION_SECONDS = 2.0
 # A busy instance can miss a health check. Its batch counts for this long after its last work, so that the queue stays in place.
 _UNREADY_SECONDS = 30.0
 
@@ -38,16 +36,11 @@ class Headroom(NamedTuple):
 
 
 class Capacity:
-    """The instances as admission sees them.
-
-    Attributes:
-        refused: The running requests that have found a KV pool full, and since when.
-    """
+    """The instances as admission sees them."""
 
     def __init__(self, scheduler: Scheduler, limits: Limits) -> None:
         self.limits = limits
         self.num_routers = 1
-        self.refused: dict[Entry, float] = {}
         self.on_demand = OnDemand(scheduler.registry)
         self._scheduler = scheduler
 
@@ -57,7 +50,7 @@ class Capacity:
         if not has_prompt(demand):
             return False
         best = self.predict(demand, now) if self.limits.tpot_objective else None
-        if self._misses_tpot(best) or (self.refused and self._would_starve_another(demand, now)):
+        if self._misses_tpot(best):
             return True
         if not self.limits.max_backlog:
             return False
@@ -73,7 +66,7 @@ class Capacity:
 
         if next(self.list_decodes(demand), None):
             return has_room(map(measure, self.list_decodes(demand)), self.num_routers)
-        unready = self._scheduler.registry.find_standalone(demand.model, demand.engine)
+        unready = self._scheduler.registry.find_decodes(demand.model, demand.engine)
         recent = [each for each in unready if now - each.batch.worked_at < _UNREADY_SECONDS]
         return not recent or has_room(map(measure, recent), self.num_routers)
 
@@ -136,10 +129,6 @@ class Capacity:
             return False
         return best.tpot > self.limits.tpot_objective
 
-    def _would_starve_another(self, demand: Demand, now: float) -> bool:
-        starved = (entry.demand for entry, since in self.refused.items() if now - since >= _STARVATION_SECONDS)
-        return any(other.model == demand.model and other.num_tokens > demand.num_tokens for other in starved)
-
     def predict(self, demand: Demand, now: float) -> Prediction | None:
         return self._scheduler.estimate(demand, now) if has_prompt(demand) else None
 
@@ -152,13 +141,13 @@ class Capacity:
         """Yield the instances that placement would choose from: those that have a prefill instance, or else any."""
         registry = self._scheduler.registry
         groups = [decodes for _, decodes in registry.find_ready(demand.model, demand.engine)]
-        for group in groups or [registry.find_standalone(demand.model, demand.engine)]:
+        for group in groups or [registry.find_decodes(demand.model, demand.engine)]:
             yield from (record for record in group if record.is_ready and not record.is_paused)
 
     def find_lane(self, demand: Demand) -> Lane:
         registry = self._scheduler.registry
         ready = next(registry.find_ready(demand.model, demand.engine), None)
-        record = next(iter(ready[1] if ready else registry.find_standalone(demand.model, demand.engine)), None)
+        record = next(iter(ready[1] if ready else registry.find_decodes(demand.model, demand.engine)), None)
         base = self.on_demand.find_base(demand.model) or (record.instance.models[0] if record else ANY_MODEL)
         return Lane(demand.engine, base, demand.aggregated)
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from kvferry.common.protocol.generation import REFERENCE
 from kvferry.router.admission import shedding
 from kvferry.router.admission.capacity import Capacity, Headroom
 from kvferry.router.admission.lanes import Lanes
@@ -181,19 +180,11 @@ class Controller:
 
     def release(self, entry: Entry, now: float) -> None:
         """Forget a request in any state."""
-        self._capacity.refused.pop(entry, None)
         if entry in self.running:
             self._sessions.note_end(entry, self.running[entry], now)
             smoothing = _DURATION_SMOOTHING if self._mean_duration else 1.0
             self._mean_duration += smoothing * (now - self.running[entry] - self._mean_duration)
         self._lanes.remove(entry, now)
-
-    def note_pool_full(self, entry: Entry, now: float) -> None:
-        """Report that a running request got no KV blocks. If that lasts, smaller ones wait until :meth:`note_allocated`."""
-        self._capacity.refused.setdefault(entry, now)
-
-    def note_allocated(self, entry: Entry) -> None:
-        self._capacity.refused.pop(entry, None)
 
     def predict_slot_seconds(self, num_requests: int) -> float:
         """Return the time until ``num_requests`` have finished, by Little's law."""
@@ -206,7 +197,7 @@ class Controller:
         profile = self._scheduler.get_profile(prediction.decode.instance)
         if not profile.prefill.num_samples:  # No prefill has been timed yet, so the prediction is too rough to reject a request.
             return None
-        num_tokens = demand.prompt_tokens or demand.num_tokens or round(demand.prompt_bytes * profile.tokens_per_byte.value)
+        num_tokens = demand.prompt_tokens or round(demand.prompt_bytes * profile.tokens_per_byte.value)
         slack = entry.arrived + self.limits.scale_ttft(num_tokens, plan.compute) - now - prediction.ttft
         # A prompt that queues shares its step with later ones, and waits for those too.
         spare_seconds = profile.prefill.predict(0.0, max(0.0, profile.chunk_tokens - plan.uncached_tokens))
@@ -293,10 +284,10 @@ class Controller:
         return len(running) >= self._count_max_running(entry.demand)
 
     def _count_max_running(self, demand: Demand) -> float:
-        """Return ``--max-requests``, or else the limit for one model. The reference engine reports no batch size."""
+        """Return ``--max-requests``, or else the limit for one model."""
         if self.limits.max_requests:
             return self.limits.max_requests
-        if self.limits.max_queue is None and demand.engine != REFERENCE:
+        if self.limits.max_queue is None:
             return math.inf
         return REQUESTS_PER_DECODE * max(1, len(set(self._capacity.list_decodes(demand))))
 

@@ -143,7 +143,7 @@ def _group_ready(registry: Registry) -> dict[str, list[Record]]:
             ready.append(record)
     if not registry.is_ready():  # A router that has just started would report an outage.
         for record in registry.records.values():
-            if any(record.pairs) and not record.was_probed:
+            if not record.was_probed:
                 pools.pop(record.instance.models[0], None)
     return pools
 

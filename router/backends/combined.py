@@ -18,6 +18,7 @@ from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.api.failures import find_model
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.refused_routes import index_by_path
 from kvferry.router.backends.reference import endpoints as reference_endpoints
 from kvferry.router.backends.reference.backend import ReferenceBackend
@@ -82,9 +83,13 @@ class CombinedBackend:
         """Return the token IDs for the body of a /tokenize request. Raises KvferryError."""
         return await self._find_proxy(body["model"]).tokenize(body)
 
+    def list_monitors(self) -> dict[str, ProxyMonitor]:
+        """Return the instances of all engines, by name."""
+        return {name: each for proxy in self._proxies.values() for name, each in proxy.monitors.items()}
+
     def list_engine_caches(self) -> dict[str, EngineCache]:
-        """Return the engines' own caches, by instance label."""
-        monitors = (each for proxy in self._proxies.values() for each in proxy.monitors.values())
+        """Return the engines' own prefix caches, by instance label. The reference engine has only its store."""
+        monitors = (*self.vllm.monitors.values(), *self.sglang.monitors.values())
         return {each.instance.label: each.cache for each in monitors if each.client.name in self._registry.records}
 
     def list_refused_paths(self) -> list[str]:

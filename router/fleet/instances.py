@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field, replace
 
 from kvferry.common.protocol.formats import DRAFTER_HINT, NO_DRAFTER, find_causes, find_handoff_differences, suggest_fix
@@ -10,7 +9,7 @@ from kvferry.common.protocol.generation import REFERENCE
 from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError
 from kvferry.keys import Fingerprint
 from kvferry.layout import FieldDifference, Layout, differences, render_differences
-from kvferry.node import HandoffFormat, NodeInfo, WorkerInfo
+from kvferry.node import HandoffFormat, NodeInfo
 from kvferry.types import Role
 
 SGLANG = "sglang"
@@ -98,10 +97,8 @@ class Instance:
     """An engine that takes requests.
 
     Attributes:
-        name: Unique and safe to log: ``node@incarnation``, or a redacted URL.
+        name: The redacted URL of its API server, which is unique and safe to log.
         models: Names of the models and adapters that it serves.
-        standalone: It has its own API server, and is health-checked on its own instead of in pairs.
-        max_tokens: Capacity of its KV pool.
         node: Its daemon's announcement, if it was discovered through the directory.
         rack: Its topology label, if any. Transfers between racks share the uplinks of both.
         can_resume: It has the plug-in with which it records streams and resumes those of others.
@@ -113,25 +110,11 @@ class Instance:
     role: Role
     models: tuple[str, ...] = (ANY_MODEL,)
     kv_format: KvFormat = KvFormat()
-    standalone: bool = False
-    max_tokens: float = math.inf
     node: NodeInfo | None = None
     rack: str = ""
     can_resume: bool = False
     can_prove: bool = False
     nvlink_domain: str = ""
-
-    @staticmethod
-    def from_announcement(node: NodeInfo) -> Instance:
-        """Describe the worker that is attached to a daemon."""
-        assert node.worker is not None  # noqa: S101 - callers filter the listing
-        worker = node.worker
-        layout = node.worker.layout
-        kv_format = KvFormat(worker.fingerprint, replace(layout, blocks=0))
-        max_tokens = layout.blocks * layout.block_tokens or math.inf
-        return Instance(
-            str(node.address), worker.role, (worker.model,), kv_format, max_tokens=max_tokens, node=node, rack=node.rack
-        )
 
     def shares_nvlink(self, other: Instance) -> bool:
         return bool(self.nvlink_domain) and self.nvlink_domain == other.nvlink_domain
@@ -142,14 +125,8 @@ class Instance:
         return self.kv_format.is_local
 
     @property
-    def worker(self) -> WorkerInfo:
-        """The announced worker. Only valid for reference workers."""
-        assert self.node is not None and self.node.worker is not None  # noqa: S101, PT018
-        return self.node.worker
-
-    @property
     def label(self) -> str:
-        """The name without the incarnation, which is stable across restarts."""
+        """The name of its sidecar, which is stable across restarts, or else its own."""
         return self.node.address.node if self.node else self.name
 
 
@@ -169,20 +146,11 @@ class Pair:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "key", (self.prefill.name, self.decode.name))
-        object.__setattr__(self, "is_aggregated", self.decode.standalone and self.prefill.name == self.decode.name)
+        object.__setattr__(self, "is_aggregated", self.prefill.name == self.decode.name)
 
     @property
     def model(self) -> str:
         return self.decode.models[0]
-
-    @property
-    def max_tokens(self) -> float:
-        """The longest sequence that fits into empty pools, including the first output token, which prefill does not store."""
-        layout = self.decode.kv_format.layout
-        if layout and self.prefill.name == self.decode.name and self.decode.max_tokens < math.inf:
-            # A single pool holds both the source and the target of the hand-off.
-            return self.decode.max_tokens // (2 * layout.block_tokens) * layout.block_tokens
-        return min(self.decode.max_tokens, self.prefill.max_tokens + 1)
 
     def __str__(self) -> str:
         return self.decode.name if self.is_aggregated else f"{self.prefill.name} → {self.decode.name}"

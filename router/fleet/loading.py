@@ -77,5 +77,5 @@ def _identify(instance: Instance) -> str:
 def _is_silent(record: Record) -> bool:
     """Return whether an instance's only fault is that it does not respond. A wrong response is never due to loading."""
     name = record.instance.name
-    status = record.pairs[0].get(name) or record.pairs[1].get(name)
-    return record.instance.standalone and (status is None or isinstance(status.error, PeerUnavailableError | None))
+    status = record.pairs[0][name]
+    return isinstance(status.error, PeerUnavailableError | None)

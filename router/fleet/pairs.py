@@ -1,24 +1,24 @@
 """The pairs of instances that the router probes, and the readiness of instances that follows from them. Pure.
 
-State is linear in the number of instances. Each instance is probed with a few partners, and is ready while one of those pairs
-is. Any two ready instances with compatible KV formats may serve together, unless their own pair is tracked and not ready.
-A standalone instance is paired with itself instead, and that probe repeats as its health check.
+Each instance is paired with itself, and that probe repeats as its health check. Any two ready instances with compatible KV
+formats may serve together. Their pair is tracked only from a failure until its next successful probe, so state is linear in the
+number of instances.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from enum import Enum
 from itertools import product
 
 from kvferry.common.backoff import double_delay
 from kvferry.errors import KvferryError
-from kvferry.handoff import HandoffReport
 from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.fleet.records import PairState, PairStatus, Record, RecordIndex
 
-_NUM_PROBE_PARTNERS = 4
+# Checking a large fleet all at once would overload the router, so that the checks of healthy instances time out.
+_MAX_RUNNING_PROBES = 128
 _HEALTH_CHECK_SECONDS = 2.0
 # After a trainer's step, the instances whose resume is noticed first get all the waiting requests.
 _PAUSED_CHECK_SECONDS = 0.5
@@ -54,7 +54,7 @@ class PairTable:
 
     Attributes:
         statuses: The tracked pairs, by key.
-        listed: An index of the listed instances. ``ready`` has those that are in a ready pair.
+        listed: An index of the listed instances. ``ready`` has those that have passed their last health check.
     """
 
     def __init__(self, records: Mapping[str, Record], unlisted: Mapping[str, tuple[Record, float]]) -> None:
@@ -63,33 +63,36 @@ class PairTable:
         self.ready = RecordIndex()
         self._records = records
         self._unlisted = unlisted
-        self._next_partner = 0
 
-    def apply_probe(self, status: PairStatus, result: HandoffReport | KvferryError | None, now: float) -> None:
-        """Apply a probe's result, schedule the next probe, and adjust the partners of both instances."""
+    def take_due(self, now: float) -> list[Pair]:
+        """Mark the most overdue probes as running, and return their pairs."""
+        due = [each for each in self.statuses.values() if each.next_probe <= now and self.is_listed(each)]
+        waiting = sorted((each for each in due if not each.is_probing), key=lambda each: each.next_probe)
+        num_running = len(due) - len(waiting)
+        taken = waiting[: max(0, _MAX_RUNNING_PROBES - num_running)]
+        for status in taken:
+            status.is_probing = True
+        return [status.pair for status in taken]
+
+    def apply_probe(self, status: PairStatus, error: KvferryError | None, now: float) -> None:
+        """Apply a probe's result, and schedule the next probe."""
         pair = status.pair
         status.is_probing = False
-        if isinstance(result, KvferryError):
+        status.error = error
+        if error:
             status.retry_seconds = double_delay(status.retry_seconds, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-            status.error = result
             status.next_probe = now + status.retry_seconds
         else:
-            status.report = result
-            status.error = None
             status.retry_seconds = 0.0
             status.next_probe = math.inf
+        if error or status.state is not PairState.READY:  # Most health checks change nothing.
+            self._transition(status, _Event.PROBE_FAILED if error else _Event.PROBE_OK)
         if pair.is_aggregated:
-            status.next_probe = min(status.next_probe, now + _HEALTH_CHECK_SECONDS)
-            if not status.error and (instance := self._records.get(pair.decode.name)) and instance.is_paused:
-                status.next_probe = min(status.next_probe, now + _PAUSED_CHECK_SECONDS)
-        if status.error or status.state is not PairState.READY:  # Most health checks change nothing.
-            self._transition(status, _Event.PROBE_FAILED if status.error else _Event.PROBE_OK)
-        for side, name in enumerate(pair.key):
-            if record := self._records.get(name):
-                record.was_probed = True
-                if status.error and not pair.decode.standalone:
-                    self._ensure_ready_partner(record, side)
-        if not status.error and self._is_redundant(pair):
+            record = self.get_record(pair.decode.name)
+            record.was_probed = True
+            seconds = _PAUSED_CHECK_SECONDS if record.is_paused and not error else _HEALTH_CHECK_SECONDS
+            status.next_probe = min(status.next_probe, now + seconds)
+        elif not error:
             self.untrack(pair)
 
     def skip_probe(self, pair: Pair, now: float) -> None:
@@ -100,7 +103,7 @@ class PairTable:
     def fail(self, pair: Pair, error: KvferryError, now: float) -> None:
         """Make a pair suspect after a failed call, tracking it if it was not."""
         if pair.key not in self.statuses and all(name in self._records for name in pair.key):
-            self._track(self._records[pair.prefill.name], _PREFILL, self._records[pair.decode.name]).state = PairState.READY
+            self.track(self._records[pair.prefill.name], self._records[pair.decode.name]).state = PairState.READY
         if status := self.statuses.get(pair.key):
             if status.state is PairState.READY:
                 status.error = error
@@ -111,21 +114,14 @@ class PairTable:
         for index, side in product((self.listed, self.ready), _SIDES):
             index.update(record, side, include=False)
         record.instance = instance
-        self._reindex(record)
+        self.reindex(record)
 
-    def add_probe_pairs(self) -> None:
-        for (*_, side), formats in self.listed.groups.items():
-            for group in formats.values():
-                partners = self.listed.find_partners(next(iter(group.values())).instance, side)
-                num_wanted = min(_NUM_PROBE_PARTNERS, len(partners))
-                for record in group.values():
-                    if record.instance.standalone:
-                        if record.instance.name not in record.pairs[side]:
-                            self._track(record, side, record)
-                        continue
-                    while len(record.pairs[side].keys() & self._records.keys()) < num_wanted:
-                        self._track(record, side, partners[self._next_partner % len(partners)])
-                        self._next_partner += 1
+    def track(self, prefill: Record, decode: Record) -> PairStatus:
+        key = prefill.instance.name, decode.instance.name
+        if key not in self.statuses:
+            status = PairStatus(Pair(prefill.instance, decode.instance))
+            self.statuses[key] = prefill.pairs[_PREFILL][key[_DECODE]] = decode.pairs[_DECODE][key[_PREFILL]] = status
+        return self.statuses[key]
 
     def untrack(self, pair: Pair) -> None:
         prefill, decode = pair.key
@@ -135,9 +131,17 @@ class PairTable:
             self.get_record(decode).pairs[_DECODE][prefill],
         )
 
-    def reindex_with_partners(self, record: Record) -> None:
-        for name in (record.instance.name, *record.pairs[_PREFILL], *record.pairs[_DECODE]):
-            self._reindex(self.get_record(name))
+    def reindex(self, record: Record) -> None:
+        """Update the indexes and ``is_ready``, after an instance has been listed, unlisted or checked."""
+        instance = record.instance
+        is_listed = instance.name in self._records
+        is_ready = is_listed and self.statuses[instance.name, instance.name].state is PairState.READY
+        record.is_ready = False
+        for side, has_role in enumerate((instance.role.prefills, instance.role.decodes)):
+            if has_role:
+                record.is_ready = is_ready
+                self.listed.update(record, side, include=is_listed)
+                self.ready.update(record, side, include=is_ready)
 
     def get_record(self, name: str) -> Record:
         return self._records.get(name) or self._unlisted[name][0]
@@ -155,46 +159,7 @@ class PairTable:
             if any(self.get_record(key[side]).pairs[side].get(key[1 - side]) is not status for side in _SIDES):
                 raise AssertionError(f"{status.pair} is not linked from its instances")
 
-    def _ensure_ready_partner(self, record: Record, side: int) -> None:
-        """Add a probe with a ready instance if all current partners are down, so that they cannot keep this one out."""
-        if not any(self.get_record(name).is_ready for name in record.pairs[side]) and (
-            partners := self.ready.find_partners(record.instance, side)
-        ):
-            self._next_partner += 1
-            self._track(record, side, partners[self._next_partner % len(partners)])
-
-    def _is_redundant(self, pair: Pair) -> bool:
-        """Return whether a ready pair can be untracked because both instances have enough other evidence of health."""
-        if pair.decode.standalone:
-            return not pair.is_aggregated
-        return all(
-            sum(self._check_pairs(self.get_record(name), side)) > _NUM_PROBE_PARTNERS for side, name in enumerate(pair.key)
-        )
-
-    def _check_pairs(self, record: Record, side: int) -> Iterator[bool]:
-        return (status.state is PairState.READY and self.is_listed(status) for status in record.pairs[side].values())
-
-    def _track(self, record: Record, side: int, partner: Record) -> PairStatus:
-        prefill, decode = (record, partner) if side == _PREFILL else (partner, record)
-        key = prefill.instance.name, decode.instance.name
-        if key not in self.statuses:
-            status = PairStatus(Pair(prefill.instance, decode.instance))
-            self.statuses[key] = prefill.pairs[_PREFILL][key[_DECODE]] = decode.pairs[_DECODE][key[_PREFILL]] = status
-        return self.statuses[key]
-
     def _transition(self, status: PairStatus, event: _Event) -> None:
         status.state = _TRANSITIONS[status.state, event]
-        for name in status.pair.key:
-            self._reindex(self.get_record(name))
-
-    def _reindex(self, record: Record) -> None:
-        instance = record.instance
-        record.is_ready = False
-        for side, has_role in enumerate((instance.role.prefills, instance.role.decodes)):
-            if has_role:
-                own = record.pairs[side].get(instance.name)
-                is_down = instance.standalone and (own is None or own.state is not PairState.READY)
-                is_ready = not is_down and any(self._check_pairs(record, side))
-                record.is_ready |= is_ready
-                self.listed.update(record, side, include=instance.name in self._records)
-                self.ready.update(record, side, include=is_ready)
+        if status.pair.is_aggregated:
+            self.reindex(self.get_record(status.pair.decode.name))

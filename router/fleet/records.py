@@ -10,7 +10,6 @@ from itertools import product
 
 from kvferry.common.protocol.features import FeatureOff
 from kvferry.errors import KvferryError
-from kvferry.handoff import HandoffReport
 from kvferry.router.estimates.batch import Batch
 from kvferry.router.estimates.caches import CacheReplay
 from kvferry.router.estimates.engines import Backlog
@@ -27,11 +26,10 @@ class PairState(Enum):
 
 @dataclass(slots=True)
 class PairStatus:
-    """A tracked pair. ``report`` comes from its last successful probe, and ``error`` says why it is not ready."""
+    """A tracked pair. ``error`` says why it is not ready."""
 
     pair: Pair
     state: PairState = PairState.NEW
-    report: HandoffReport | None = None
     error: KvferryError | None = None
     is_probing: bool = False
     retry_seconds: float = 0.0
@@ -161,7 +159,3 @@ class RecordIndex:
             if (engine, model, 0) in self.groups or (engine, model, 1) in self.groups:  # A client can name any model.
                 self._classes[engine, model] = classes
         return classes
-
-    def find_partners(self, instance: Instance, side: int) -> list[Record]:
-        groups = self.find(instance.kv_format.engine, instance.models[0], 1 - side)
-        return [each for other, group in groups if not instance.kv_format.find_mismatch(other) for each in group.values()]

@@ -13,13 +13,11 @@ from itertools import product
 from kvferry.common.backoff import double_delay
 from kvferry.common.protocol.generation import REFERENCE
 from kvferry.errors import FingerprintMismatchError, KvferryError
-from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
 from kvferry.router.fleet.blame import HungError, Ledger
 from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.name_clashes import NameClashes
 from kvferry.router.fleet.pairs import PairTable
-from kvferry.router.fleet.probes import take_probes
 from kvferry.router.fleet.records import Incompatible, KnownModel, PairState, PairStatus, Record
 from kvferry.router.fleet.stalled_links import StalledLinks
 from kvferry.types import NodeAddress, NodeId, Role
@@ -29,7 +27,7 @@ _MIN_COOLDOWN_SECONDS = 0.25
 _MAX_COOLDOWN_SECONDS = 8.0
 # The router reports ready once every instance was probed, or this long after the first one became ready.
 _STARTUP_SECONDS = 60.0
-# How long unlisted instances and models are remembered. Longer than a restart of a worker or of the directory.
+# How long unlisted instances and models are remembered. Longer than a restart of an engine or of the directory.
 _RETENTION_SECONDS = 120.0
 # How long after the last change to a model's instances a rollout is assumed to continue.
 _ROLLOUT_SECONDS = 60.0
@@ -59,7 +57,6 @@ class Registry:
         # The listing in which each incarnation first appeared, if several share a name.
         self._incarnations: dict[NodeAddress, int] = {}
         self._num_listings = 0
-        self._past_capacity: dict[tuple[str, float], float] = {}  # (model, max tokens) of removed pairs, with the time.
         self._first_ready_at = math.inf
         self._has_started = False
 
@@ -90,33 +87,31 @@ class Registry:
         return self._newest
 
     def set_instances(self, instances: Sequence[Instance], now: float) -> None:
-        """Replace the set of instances, and choose probe partners for those that have too few.
+        """Replace the set of instances.
 
         An instance that vanishes and soon returns unchanged keeps its state, because a restarted directory is empty at first.
         """
         current = {instance.name: instance for instance in instances}
         for name, record in list(self.records.items()):
-            if current.get(name) is record.instance:
-                continue
-            if name in current and record.instance.standalone:
+            if name in current:
                 self.update_instance(current[name], now)
-            elif current.get(name) != record.instance:
+            else:
                 self._unlisted[name] = self.records.pop(name), now
-                self._table.reindex_with_partners(record)
+                self._table.reindex(record)
         for name, (record, since) in list(self._unlisted.items()):
             has_changed = current[name] != record.instance if name in current else record.instance.label in self._newest
             if has_changed or now - since > _RETENTION_SECONDS:
-                self._remove(record, since)
+                self._remove(record)
         for order, (name, instance) in enumerate(current.items(), -len(current)):
             if name not in self.records:
                 record = self._unlisted.pop(name)[0] if name in self._unlisted else Record(instance, last_chosen=order)
                 self.records[name] = record
                 self._apply_pause(name)
-                self._table.reindex_with_partners(record)
-        self._table.add_probe_pairs()
+                self._table.track(record, record)
+                self._table.reindex(record)
 
     def update_instance(self, instance: Instance, now: float = -math.inf) -> None:
-        """Apply a standalone instance's new models or settings without taking it out of service."""
+        """Apply an instance's new models or settings without taking it out of service."""
         record = self.records.get(instance.name)
         if record is not None and record.instance is not instance and record.instance != instance:
             before = set(record.instance.models)
@@ -138,27 +133,23 @@ class Registry:
         """Forget instances that have been unlisted for too long, and check whether start-up is over."""
         for record, since in list(self._unlisted.values()):
             if now - since > _RETENTION_SECONDS:
-                self._remove(record, since)
+                self._remove(record)
         self._draining = {name: record for name, record in self._draining.items() if record.load}
-        self._past_capacity = {key: since for key, since in self._past_capacity.items() if now - since <= _RETENTION_SECONDS}
         self._changed_at = {model: at for model, at in self._changed_at.items() if now - at < _ROLLOUT_SECONDS}
         self.ledger.expire(now)
         self._check_started(now)
 
-    def take_due(self, now: float, limit: int) -> list[Pair]:
+    def take_due(self, now: float) -> list[Pair]:
         """Return the pairs to probe now. Report each result to :meth:`record_probe`."""
-        pending = [each for each in self._table.statuses.values() if each.next_probe <= now and self._table.is_listed(each)]
-        return take_probes(pending, self.records, limit)
+        return self._table.take_due(now)
 
-    def record_probe(self, pair: Pair, result: HandoffReport | KvferryError | None, now: float) -> bool:
+    def record_probe(self, pair: Pair, error: KvferryError | None, now: float) -> bool:
         """Apply a probe's result and return whether it differs from the previous one. Outdated probes are ignored."""
         status = self._table.statuses.get(pair.key)
         if status is None or status.pair is not pair:
             return False
         before = status.state, str(status.error)
-        self._table.apply_probe(status, result, now)
-        if status.report and not status.error:  # A hand-off probe proves that both engines work, unlike a health check.
-            self.ledger.note_success(pair.key, pair.model)
+        self._table.apply_probe(status, error, now)
         self._check_started(now)
         return before != (status.state, str(status.error))
 
@@ -177,18 +168,12 @@ class Registry:
         if (record := self.records.get(name)) and record.cooldown_until <= now:
             record.cooldown_seconds = 0.0
 
-    def instance_failed(self, name: str, error: KvferryError, now: float) -> None:
-        """Take an instance out of service until a probe succeeds.
-
-        A standalone instance gets a health check and a cooldown instead, which doubles until a request succeeds there.
-        """
+    def instance_failed(self, name: str, now: float) -> None:
+        """Give an instance a health check and a cooldown, which doubles until a request succeeds there."""
         if name not in self.records and name not in self._unlisted:
             return
         record = self._table.get_record(name)
-        if not record.instance.standalone:
-            for status in [*record.pairs[_PREFILL].values(), *record.pairs[_DECODE].values()]:
-                self.pair_failed(status.pair, error, now)
-        elif record.cooldown_until <= now:  # Requests that fail together count once.
+        if record.cooldown_until <= now:  # Requests that fail together count once.
             is_repeat = record.cooldown_seconds and now - record.cooldown_until < _MAX_COOLDOWN_SECONDS
             record.cooldown_seconds = double_delay(
                 record.cooldown_seconds if is_repeat else 0, _MIN_COOLDOWN_SECONDS, _MAX_COOLDOWN_SECONDS
@@ -197,7 +182,7 @@ class Registry:
             self._table.statuses[name, name].next_probe = -math.inf  # Probe it ahead of any backlog of routine checks.
 
     def withdraw(self, name: str, error: KvferryError, now: float) -> None:
-        """Take a standalone instance out of service at once. Its health checks must fail while it is in ``withdrawn``."""
+        """Take an instance out of service at once. Its health checks must fail while it is in ``withdrawn``."""
         self.withdrawn.add(name)
         status = self._table.statuses.get((name, name))
         if status is not None and status.state is PairState.READY:
@@ -238,36 +223,30 @@ class Registry:
         return [name for _, group in self._table.ready.find(engine, model, side) for name in group]
 
     def list_hung(self, model: str, engine: str) -> list[str]:
-        """Return the names of a model's standalone instances that were ejected for making no progress."""
+        """Return the names of a model's instances that were ejected for making no progress."""
         names = {name for side in _SIDES for _, group in self._table.listed.find(engine, model, side) for name in group}
         return [
             name for name in names if (status := self._table.statuses.get((name, name))) and isinstance(status.error, HungError)
         ]
 
-    def sample_formats(self, model: str, engine: str = REFERENCE) -> Iterator[Instance]:
-        """Yield one ready instance per KV format, for each side that has more than one instance to choose from."""
-        for groups in (self._table.ready.find(engine, model, side) for side in _SIDES):
-            if sum(len(group) for _, group in groups) > 1:
-                yield from (next(iter(group.values())).instance for _, group in groups)
-
-    def find_standalone(self, model: str, engine: str) -> list[Record]:
-        """Return the standalone decode instances of a model, ready or not. For an unknown model, return all of them."""
+    def find_decodes(self, model: str, engine: str) -> list[Record]:
+        """Return the decode instances of a model, ready or not. For an unknown model, return all of them."""
         is_known = (model and self.serves(model, engine)) or self.is_away(model) or self.is_absent(model)
         groups = [group for _, group in self._table.listed.find(engine, model, _DECODE)] if is_known else [self.records]
         records = (each for group in groups for each in group.values() if each.instance.kv_format.engine == engine)
-        decodes = [each for each in records if each.instance.standalone and each.instance.role.decodes]
+        decodes = [each for each in records if each.instance.role.decodes]
         return [each for each in decodes if each.instance.name not in self.withdrawn] if self.withdrawn else decodes
 
     def is_away(self, model: str) -> bool:
-        """Return whether a standalone decode instance of the model has vanished from the directory and may return."""
+        """Return whether a decode instance of the model has vanished from the directory and may return."""
         instances = (record.instance for record, _ in self._unlisted.values())
-        return any(each.standalone and each.role.decodes and model in each.models for each in instances)
+        return any(each.role.decodes and model in each.models for each in instances)
 
     def stop_awaiting(self, model: str) -> None:
         """Forget the vanished instances of a model that is retired."""
-        for record, since in list(self._unlisted.values()):
+        for record, _ in list(self._unlisted.values()):
             if model in record.instance.models:
-                self._remove(record, since)
+                self._remove(record)
 
     def is_absent(self, model: str) -> bool:
         """Return whether a model, alias or adapter is expected to be served, but no decode instance lists it."""
@@ -388,11 +367,6 @@ class Registry:
             return []
         return [node for node in self._nodes if node.state is NodeState.STARTING and not node.sidecar]
 
-    def max_tokens(self, model: str) -> float | None:
-        """Return the largest capacity among current and recent pairs that completed a hand-off probe, or None if none did."""
-        current = [each.pair.max_tokens for each in self._table.statuses.values() if each.report and each.pair.model == model]
-        return max([*current, *(tokens for name, tokens in self._past_capacity if name == model)], default=None)
-
     def check_invariants(self) -> None:
         """Raise AssertionError if the indexes disagree with the pair table."""
         self._table.check_invariants()
@@ -421,17 +395,14 @@ class Registry:
             if (name := next((each for each in group if each not in excluded and is_live(each)), None))
         }
 
-    def _remove(self, record: Record, since: float) -> None:
+    def _remove(self, record: Record) -> None:
         for pairs in record.pairs:
             for status in list(pairs.values()):
-                if status.report:
-                    key = status.pair.model, status.pair.max_tokens
-                    self._past_capacity[key] = max(since, self._past_capacity.get(key, since))
                 self._table.untrack(status.pair)
         self._draining[record.instance.name] = self._unlisted.pop(record.instance.name)[0]
 
     def _check_started(self, now: float) -> None:
         if not self._has_started and self._table.ready.groups:
             self._first_ready_at = min(self._first_ready_at, now)
-            all_probed = all(record.was_probed or not any(record.pairs) for record in reversed(self.records.values()))
+            all_probed = all(record.was_probed for record in reversed(self.records.values()))
             self._has_started = (all_probed and not self.find_starting_nodes()) or now - self._first_ready_at >= _STARTUP_SECONDS

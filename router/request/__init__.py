@@ -1,7 +1,7 @@
 """The life of one request. Read ``lifecycle``, its state machine, first, and then ``driver``, which executes the commands.
 
 A *run* is a request in flight. It makes one or more *attempts*, each on one pair of instances. An attempt has *steps*: choosing
-the pair, reserving blocks, prefill and decode. A *retry* starts over, and a *failover* continues a stream whose instance has
+the pair, preparing to resume, prefill and decode. A *retry* starts over, and a *failover* continues a stream whose instance has
 failed. A *move* takes a request from a working *source* to a *target*. Meanwhile the source's attempt is *held*: it keeps
 running, but the client gets none of its output. If the move fails, the request *stays* on the source.
 

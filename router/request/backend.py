@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from kvferry.errors import KvferryError
-from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.request.steps import Part, RequestEvent
@@ -22,8 +21,8 @@ class Backend(Protocol):
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
         """Return the current instances, from the daemons' announcements and from static configuration."""
 
-    async def probe(self, pair: Pair) -> HandoffReport | None:
-        """Check within a bounded time that a pair works, and return the report if that took a hand-off. Raises KvferryError."""
+    async def probe(self, pair: Pair) -> None:
+        """Check one instance's health, or whether a pair that failed may be tried again. Raises KvferryError."""
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
         """Return the status and body of ``/v1/models`` for a client that sent ``headers``."""
@@ -56,11 +55,11 @@ class Attempt(Protocol):
     A step may return its last event instead of emitting it, so that its task can go on to the next step.
     """
 
-    async def reserve(self) -> None:
-        """Reserve KV blocks on the decode instance, unless the engine allocates its own."""
+    async def prepare_resume(self) -> None:
+        """Build the request that continues a stream after a failover."""
 
     async def prefill(self) -> Ending | None:
-        """Run prefill, emitting FirstToken or DecodeReady."""
+        """Run prefill, emitting DecodeReady."""
 
     async def decode(self) -> Ending | None:
         """Run decode, emitting Decoded for each piece of output."""

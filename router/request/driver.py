@@ -81,8 +81,7 @@ class Driver:
                 flight.recall = self._recall
             self._execute(record.machine.handle(event, record.now()))
             return
-        self.permit.note_event(event)
-        record.position.feedback.note_event(event, output, record.stats.cached_tokens, record.stats.report)
+        record.position.feedback.note_event(event, output)
         if output is None:
             self._outcomes.report_handoff(event)
         else:
@@ -153,8 +152,7 @@ class Driver:
                 case steps.Emit():
                     assert output is not None  # noqa: S101 - Emit follows an event with output
                     record.queue.items.append(output)
-                    if record.rules.streams:
-                        record.queue.readable.set()
+                    record.queue.readable.set()
                 case steps.Choose():
                     self._start_step(Part.CHOICE, partial(self._placer.start_attempt, self._request, self.timeout))
                 case steps.StartPrefill():
@@ -165,12 +163,10 @@ class Driver:
                     record.tasks.cancel(command.part)
                 case steps.End():
                     self._end(command.error)
-                case steps.OpenGrant():
-                    self._start_step(Part.GRANT, record.position.get_attempt().reserve, steps.Granted())
+                case steps.Prepare():
+                    self._start_step(Part.PREPARE, record.position.get_attempt().prepare_resume, steps.Prepared())
                 case steps.StartTimer():
                     self._start_step(Part.CHOICE, partial(asyncio.sleep, command.seconds), steps.TimerFired())
-                case steps.Revoke():
-                    record.position.get_attempt().abort(command.why)
                 case steps.Blame():
                     self._outcomes.report_failure(command.part, command.error)
                 case steps.Retry():
@@ -205,9 +201,6 @@ class Driver:
             # The response is lost if no instance accepts it, so those that refused it earlier become candidates again.
             self.failures.forget_refusals()
             self.failures.interrupt(pair, retry.error, record.timeline.begin("failover", record.progress.last_token_at))
-        if not record.rules.streams:  # The client has seen none of the failed attempt's output.
-            record.progress.start_over()
-            record.queue.items.clear()
 
     def _end_attempt(self, *, is_complete: bool = False) -> None:
         record = self._record

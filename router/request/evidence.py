@@ -13,7 +13,7 @@ from kvferry.errors import KvferryError, Stage
 from kvferry.router.fleet.blame import Scope, find_scope
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.registry import Registry
-from kvferry.router.scheduling.policy import Demand
+from kvferry.router.scheduling.demand import Demand, has_prompt
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class Evidence:
         elif scope in (Scope.PAIR, Scope.INSTANCE):
             if peer is not None and peer in pair.key:
                 log.warning("node is suspect: %s", shown(node=peer, error=error))
-                self._registry.instance_failed(peer, error, now)
+                self._registry.instance_failed(peer, now)
             else:
                 log.warning("pair is suspect: %s", shown(pair=pair, error=error))
                 self._registry.pair_failed(pair, error, now)
@@ -50,7 +50,7 @@ class Evidence:
 
         A request that only tokenizes does not count, because the API server can answer it while the engine hangs.
         """
-        if demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes:
+        if has_prompt(demand):
             self._ledger.note_success((*pair.key, pair.key), demand.model)
             for name in pair.key:
                 self._registry.instance_succeeded(name, self._clock.now())

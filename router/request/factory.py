@@ -9,7 +9,6 @@ from kvferry.clock import Clock
 from kvferry.common.metrics import Metrics
 from kvferry.common.supervisor import Spawn
 from kvferry.errors import KvferryError
-from kvferry.handoff import HandoffReport
 from kvferry.router.admission.gate import Gate
 from kvferry.router.admission.peers import Peers
 from kvferry.router.fleet.lag import RunningClock
@@ -45,7 +44,7 @@ class DriverFactory:
         *,
         acquire: Acquire,
         clock: Clock,
-        count_handoff: Callable[[HandoffReport | KvferryError], None],
+        count_handoff: Callable[[KvferryError], None],
         crash_records: CrashRecords,
         evidence: Evidence,
         gate: Gate,
@@ -120,7 +119,6 @@ class DriverFactory:
             queue=record.queue,
             request_id=record.id,
             rules=record.rules,
-            stats=record.stats,
             suspicion=suspicion,
             count_handoff=self._count_handoff,
             evidence=self._evidence,

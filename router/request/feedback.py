@@ -71,9 +71,7 @@ class Feedback:
             return steps.Part.PREFILL
         return steps.Part.DECODE if name == flight.pair.decode.name and not self.is_holding_output else None
 
-    def note_event(
-        self, event: steps.RequestEvent, output: object, cached_tokens: int | None, report: HandoffReport | None
-    ) -> None:
+    def note_event(self, event: steps.RequestEvent, output: object) -> None:
         if (flight := self.flight) is None:
             return
         match event:
@@ -86,15 +84,7 @@ class Feedback:
                         self._on_prefilled()
                 if isinstance(output, bytes):
                     self._count_output(output, flight.demand.num_samples)
-                else:
-                    self.num_outputs += 1
-                    self._num_reported = self.num_outputs
-            case steps.FirstToken():
-                self.num_outputs = 1
-                flight.prefill_done(self._now(), cached_tokens=cached_tokens, is_sending=True)
-                flight.first_token(self._now())
-            case steps.Reported() | steps.Closed(steps.Part.PREFILL) | steps.Failed(steps.Part.PREFILL):
-                self._note_report(report)
+            case steps.Closed(steps.Part.PREFILL) | steps.Failed(steps.Part.PREFILL):
                 flight.release_prefill(self._now())
             case _:
                 pass

@@ -2,13 +2,12 @@
 
 Events come from the current attempt, the clock and the client. :mod:`kvferry.router.request.driver` executes the commands::
 
-    CHOOSING ─▶ GRANTING ─▶ PREFILLING ─▶ DECODING ─▶ CLOSING ─▶ ENDED
+    CHOOSING ─▶ PREPARING ─▶ PREFILLING ─▶ DECODING ─▶ CLOSING ─▶ ENDED
         ▲
         └──── WAITING ◀── a retryable failure, a mid-stream failover, a move, or a recall
 
-GRANTING reserves KV blocks on the decode instance, and CLOSING waits for the report of the KV transfer. A one-token request to
-kvferry's reference engine only prefills. A request that prefills and decodes on one instance goes from CHOOSING straight to
-DECODING, and one to vLLM or SGLang skips GRANTING unless it continues a stream.
+Only a request that has failed over passes through PREPARING, which builds the request that resumes its stream. One that prefills
+and decodes on one instance goes from CHOOSING straight to DECODING. CLOSING waits for the prefill instance's response.
 
 During a *move* to another decode instance, the previous attempt keeps running with its output held back. If the new attempt fails
 before it has produced a token, the request returns to DECODING with the previous one.
@@ -22,7 +21,6 @@ from enum import Enum
 
 from kvferry.errors import (
     CancelledByCallerError,
-    ChecksumMismatchError,
     DeadlineExceededError,
     InternalError,
     KvferryError,
@@ -47,19 +45,16 @@ from kvferry.router.request.steps import (
     Emit,
     End,
     Failed,
-    FirstToken,
-    Granted,
     Moved,
-    OpenGrant,
     Part,
+    Prepare,
+    Prepared,
     Recalled,
     ReleaseSource,
-    Reported,
     RequestEvent,
     RestoreSource,
     Resume,
     Retry,
-    Revoke,
     StartDecode,
     StartPrefill,
     StartTimer,
@@ -74,7 +69,7 @@ class State(Enum):
     __hash__ = object.__hash__
 
     CHOOSING = "choosing"
-    GRANTING = "granting"
+    PREPARING = "preparing"
     PREFILLING = "prefilling"
     DECODING = "decoding"
     CLOSING = "closing"
@@ -111,8 +106,8 @@ FULL_SECONDS = 15.0
 _ROLLOUT_SECONDS = 30.0
 _FIRST_WAIT_SECONDS = 0.1
 _MAX_WAIT_SECONDS = 1.0
-# How long a request whose response is complete waits for the prefill instance's report of the KV transfer.
-_REPORT_SECONDS = 0.5
+# How long a request whose response is complete waits for the prefill instance's response.
+_CLOSING_SECONDS = 0.5
 
 
 @dataclass(slots=True)
@@ -120,30 +115,21 @@ class Rules:
     """The parameters of one request's state machine.
 
     Attributes:
-        needs_decode: False if prefill alone produces the response.
-        streams: Whether output reaches the client as it is produced. If so, a retry must continue where the output stopped. Only
-            a KV checksum mismatch is retried from the start, because the client has just the first token by then.
         deadline: When the whole request must have finished, on the router's clock. May be infinite.
         max_attempts: The limit on the first try plus its retries. The count restarts after each failover.
         max_failovers: How many times an interrupted stream may continue on other instances.
-        needs_grant: Whether the router must reserve KV blocks on the decode instance before prefill, which it does in the state
-            GRANTING. If False, the engine allocates them, and the request enters that state only to prepare to resume a stream.
     """
 
-    needs_decode: bool
-    streams: bool
     deadline: float
     max_attempts: int = MAX_ATTEMPTS
     max_failovers: int = 0
-    needs_grant: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class _Source:
     """The state of a request's attempt on its original decode instance, kept in case its migration to another one fails.
 
-    ``has_output`` says whether the client has received output from that attempt. It is always False if the response is not
-    streamed.
+    ``has_output`` says whether the client has received output from that attempt.
     """
 
     has_output: bool
@@ -161,15 +147,8 @@ class Attempts:
         self.num_recalls = 0
         self._num_retries = 0  # The number of retries since the request started or last failed over.
         self._running: set[Part] = set()
-        self._grant_open = False
-        self._has_token = False
-        self._has_decoded = False
-        # The ID of the first token, once it has been streamed to the client. A retry must produce the same token.
-        self._seen: int | None = None
+        self._has_output = False  # Of the current attempt.
         self._full_since: float | None = None
-        # The step of the request, such as reserving blocks or prefill, that was last rejected because a KV pool or queue was
-        # full.
-        self._full = Part.GRANT
         self._last_error: KvferryError | None = None
         self._had_internal_error = False
         self._had_engine_error = False
@@ -182,18 +161,18 @@ class Attempts:
     @property
     def awaits_handoff(self) -> bool:
         """Whether the attempt's prefill is still running, and no output shows that its KV has arrived."""
-        return Part.PREFILL in self._running and not self._has_decoded
+        return Part.PREFILL in self._running and not self._has_output
 
     @property
     def is_mid_stream(self) -> bool:
         """Whether the client has a part of this attempt's output and is waiting for more."""
-        return self._rules.streams and self._has_token and self.state is State.DECODING
+        return self._has_output and self.state is State.DECODING
 
     @property
     def may_recall(self) -> bool:
         """Whether the request is with an engine, and has had no output, failure or move."""
         is_dispatched = self.state in (State.PREFILLING, State.DECODING)
-        return is_dispatched and self.attempt == 1 + self.num_recalls and not self._has_token
+        return is_dispatched and self.attempt == 1 + self.num_recalls and not self._has_output
 
     def start(self) -> list[Command]:
         """Return the commands that start the request's first attempt."""
@@ -209,31 +188,21 @@ class Attempts:
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the state is inconsistent."""
-        idle = self.state in (State.CHOOSING, State.GRANTING, State.WAITING, State.ENDED)
-        if idle and (self._running or self._grant_open):
-            raise AssertionError(f"{self.state.value} with {self._running} running, grant open: {self._grant_open}")
-        if self._seen is not None and not self._rules.streams:
-            raise AssertionError("a non-streaming client has received a token")
-        if self.state is State.CLOSING and self._grant_open:
-            raise AssertionError("the response is complete but the grant is still open")
-        if self._source and (self._has_decoded or self.state is State.ENDED):
+        idle = self.state in (State.CHOOSING, State.PREPARING, State.WAITING, State.ENDED)
+        if idle and self._running:
+            raise AssertionError(f"{self.state.value} with {self._running} running")
+        if self._source and (self._has_output or self.state is State.ENDED):
             raise AssertionError("the source of a move is still held")
 
     def _chosen(self, event: RequestEvent, now: float) -> Sequence[Command]:
         if isinstance(event, Chosen) and event.aggregated:
             return self._start_decode(event, now)
-        if self._rules.needs_decode and (self._rules.needs_grant or self.num_failovers):
-            self.state = State.GRANTING
-            return [OpenGrant()]
-        return self._start_prefill()
+        if self.num_failovers:
+            self.state = State.PREPARING
+            return [Prepare()]
+        return self._start_prefill(event, now)
 
-    def _granted(self, _: RequestEvent, __: float) -> Sequence[Command]:
-        self._grant_open = True
-        if self._full is Part.GRANT:
-            self._full_since = None
-        return self._start_prefill()
-
-    def _start_prefill(self) -> Sequence[Command]:
+    def _start_prefill(self, _: RequestEvent, __: float) -> Sequence[Command]:
         self.state = State.PREFILLING
         self._running.add(Part.PREFILL)
         return [StartPrefill()]
@@ -243,34 +212,16 @@ class Attempts:
         self._running.add(Part.DECODE)
         return [StartDecode()]
 
-    def _first_token(self, event: RequestEvent, _: float) -> Sequence[Command]:
-        assert isinstance(event, FirstToken)  # noqa: S101 - guaranteed by the transition table
-        self._has_token = True
-        if self._seen is not None and (event.last or event.token != self._seen):
-            return [*self._stop("the retry produced a different first token"), *self._end(_diverged_error())]
-        if event.last or not self._rules.needs_decode:
-            return [Emit(), *self._stop("the first token was the last"), *self._end(None)]
-        self.state = State.DECODING
-        self._running.add(Part.DECODE)
-        if self._seen is not None:
-            return [StartDecode()]
-        if self._rules.streams:
-            self._seen = event.token
-        return [StartDecode(), Emit()]
-
     def _decoded(self, event: RequestEvent, _: float) -> Sequence[Command]:
         assert isinstance(event, Decoded)  # noqa: S101 - guaranteed by the transition table
-        self._has_token = self._has_decoded = True
-        # Output shows that the decode instance has adopted the KV blocks, so their reservation (grant) no longer needs to be
-        # revoked if the attempt ends.
-        self._grant_open = False
+        self._has_output = True
         if not event.last:
             return [Emit()]
         self._running.discard(Part.DECODE)
         if Part.PREFILL not in self._running:
             return [Emit(), Cancel(Part.DECODE), *self._end(None)]
         self.state = State.CLOSING
-        return [Emit(), Cancel(Part.DECODE), StartTimer(_REPORT_SECONDS)]
+        return [Emit(), Cancel(Part.DECODE), StartTimer(_CLOSING_SECONDS)]
 
     def _stream_ended(self, event: RequestEvent, now: float) -> Sequence[Command]:
         """Handle the end of prefill, or a premature end of the decode stream."""
@@ -284,19 +235,19 @@ class Attempts:
         return self._fail(Failed(event.part, _ended_early(event.part)), now)
 
     def _close(self, event: RequestEvent, _: float) -> Sequence[Command]:
-        """Handle an event while the response is complete and only the prefill instance's KV transfer report is outstanding.
+        """Handle an event while the response is complete and only the prefill instance's response is outstanding.
 
         Any prefill event or timer ends the request successfully. Late decode events are ignored.
         """
         if isinstance(event, Decoded) or (isinstance(event, (Closed, Failed)) and event.part is not Part.PREFILL):
             return []
-        return [*self._stop("the response is complete"), *self._end(None)]
+        return [*self._stop(), *self._end(None)]
 
     def _failed(self, event: RequestEvent, now: float) -> Sequence[Command]:
         assert isinstance(event, Failed)  # noqa: S101 - guaranteed by the transition table
-        if event.part is Part.PREFILL and self._has_decoded:
+        if event.part is Part.PREFILL and self._has_output:
             self._running.discard(Part.PREFILL)
-            # Ignore the prefill's failure: the KV has arrived, so decode continues, and only the report of the transfer is lost.
+            # Ignore the prefill's failure: the KV has arrived, so decode continues.
             return []
         return self._fail(event, now)
 
@@ -305,17 +256,17 @@ class Attempts:
         commands: list[Command] = []
         if event.part is not Part.CHOICE and find_scope(event.error) is not Scope.REQUEST:
             commands.append(Blame(event.part, event.error))
-        commands += self._stop(str(event.error))
+        commands += self._stop()
         wait = min(_MAX_WAIT_SECONDS, _FIRST_WAIT_SECONDS * 2.0**self._num_retries)
         is_optional = self._source is not None and not self._source.is_failover
         if is_optional or self._has_followed(event):
             return [*commands, *self._stay_or_end(event.error)]
         # If an instance refuses to continue the stream, always try another. That cannot loop forever, because an instance that
         # has refused is not chosen again.
-        if isinstance(event.error, RefusedError) and not self._has_token:
+        if isinstance(event.error, RefusedError) and not self._has_output:
             commands.append(Retry(event.part, event.error))
             wait = 0.0
-        elif isinstance(event.error, PausedError) and not (self._rules.streams and self._has_token):
+        elif isinstance(event.error, PausedError) and not self._has_output:
             commands.append(Retry(event.part, event.error))
             wait = min(_MAX_WAIT_SECONDS, _FIRST_WAIT_SECONDS * self._num_pauses)
             self._num_pauses += 1
@@ -329,8 +280,7 @@ class Attempts:
         else:
             return [*commands, *self._stay_or_end(event.error)]
         self.attempt += 1
-        self._has_token = False
-        self._has_decoded = False
+        self._has_output = False
         self._had_engine_error |= isinstance(event.error, EngineError)
         self._last_error = event.error
         self.state = State.WAITING
@@ -340,7 +290,6 @@ class Attempts:
         self.num_failovers += 1
         self._num_retries = 0
         self._num_rollout_retries = 0
-        self._seen = None
         self._full_since = None
         self._rollout_since = None
 
@@ -352,21 +301,20 @@ class Attempts:
         assert isinstance(event, Moved)  # noqa: S101 - guaranteed by the transition table
         if self._source is not None:
             raise InternalError("the request is already moving")
-        self._source = _Source(self._has_decoded, event.is_failover)
+        self._source = _Source(self._has_output, event.is_failover)
         if event.is_failover:
             self._count_failover()
         self._running.discard(Part.DECODE)
-        commands = [*self._stop("the request is moving"), Resume(), StartTimer(0.0)]
+        commands = [*self._stop(), Resume(), StartTimer(0.0)]
         self.attempt += 1
-        self._has_token = False
-        self._has_decoded = False
+        self._has_output = False
         self.state = State.WAITING
         return commands
 
     def _recall(self, _: RequestEvent, __: float) -> Sequence[Command]:
         if not self.may_recall:
             raise InternalError("the request can no longer be recalled")
-        commands = [*self._stop("another instance is idle"), Discard(), StartTimer(0.0)]
+        commands = [*self._stop(), Discard(), StartTimer(0.0)]
         self.num_recalls += 1
         self.attempt += 1
         self.state = State.WAITING
@@ -385,7 +333,7 @@ class Attempts:
         assert isinstance(event, Stayed)  # noqa: S101 - guaranteed by the transition table
         if self._source is None:
             raise InternalError("the request is not moving")
-        return [*self._stop("the request stays"), *self._stay_or_end(event.error)]
+        return [*self._stop(), *self._stay_or_end(event.error)]
 
     def _stay_or_end(self, error: KvferryError | None) -> list[Command]:
         """If the request is moving between decode instances, continue it on the one that it was leaving. Otherwise end it."""
@@ -395,8 +343,7 @@ class Attempts:
         self._source = None
         if source.is_failover:
             self.num_failovers -= 1
-        self._has_token = source.has_output
-        self._has_decoded = source.has_output
+        self._has_output = source.has_output
         self._running.add(Part.DECODE)
         self.state = State.DECODING
         return [RestoreSource(error)]
@@ -409,7 +356,7 @@ class Attempts:
         reason = event.error.reason
         if event.crashed and not event.has_run:
             return False
-        if event.part is Part.CHOICE or (self._rules.streams and self._has_token and not self._is_corrupt_transfer(reason)):
+        if event.part is Part.CHOICE or self._has_output:
             return False
         if now < self._rules.deadline and find_scope(event.error) is Scope.MODEL:
             self._num_rollout_retries += 1
@@ -418,7 +365,6 @@ class Attempts:
         if now >= self._rules.deadline or self._num_retries - self._num_rollout_retries + 1 >= self._rules.max_attempts:
             return False
         if reason in _FULL:
-            self._full = event.part
             self._full_since = now if self._full_since is None else self._full_since
             return now - self._full_since < FULL_SECONDS
         self._full_since = None
@@ -435,47 +381,34 @@ class Attempts:
             return False
         return _is_transient(event.error) or event.error.reason in _RETRIED_ONCE
 
-    def _is_corrupt_transfer(self, reason: Reason) -> bool:
-        """Return whether the transferred KV failed its checksum before the decode instance produced any output.
-
-        The client then has at most the prefill's first token, so the request can still be retried from the start.
-        """
-        return reason is Reason.CHECKSUM_MISMATCH and not self._has_decoded
-
     def _retry(self, _: RequestEvent, __: float) -> Sequence[Command]:
         self.state = State.CHOOSING
         return [Choose()]
 
     def _expire(self, _: RequestEvent, __: float) -> Sequence[Command]:
-        if self._full_since is not None and self.state in (State.WAITING, State.CHOOSING, State.GRANTING):
+        if self._full_since is not None and self.state in (State.WAITING, State.CHOOSING, State.PREPARING):
             # The request timed out while waiting for a full pool or queue, so report that overload instead of a timeout.
             return self._end(self._last_error)
         before = f"; the previous attempt failed: {self._last_error}" if self._last_error else ""
         stage = _STAGE_OF_STATE[self.state]
         awaited = _AWAITED[self.state]
-        if self.state is State.DECODING and not self._has_token:
+        if self.state is State.DECODING and not self._has_output:
             stage = Stage.PREFILL if Part.PREFILL in self._running else Stage.DECODE
             awaited = "the first token"
-        elif self.state is State.DECODING and not self._has_decoded:
-            stage = Stage.HANDOFF
-            awaited = "the KV transfer"
         error = DeadlineExceededError(
             "the request timed out",
             where=Where(stage=stage),
             why=f"it was waiting for {awaited}{before}",
             hint="Raise --request-timeout or --idle-timeout, request fewer tokens, or add instances.",
         )
-        return [*self._stop("the request timed out"), *self._end(error)]
+        return [*self._stop(), *self._end(error)]
 
     def _leave(self, _: RequestEvent, __: float) -> Sequence[Command]:
-        return [*self._stop("the client disconnected"), *self._end(CancelledByCallerError("the client disconnected"))]
+        return [*self._stop(), *self._end(CancelledByCallerError("the client disconnected"))]
 
-    def _stop(self, why: str) -> list[Command]:
+    def _stop(self) -> list[Command]:
         commands: list[Command] = [Cancel(part) for part in (Part.PREFILL, Part.DECODE) if part in self._running]
-        if self._grant_open:
-            commands.append(Revoke(why))
         self._running.clear()
-        self._grant_open = False
         return commands
 
     def _end(self, error: KvferryError | None) -> list[Command]:
@@ -497,20 +430,11 @@ def _ended_early(part: Part) -> KvferryError:
     )
 
 
-def _diverged_error() -> KvferryError:
-    return ChecksumMismatchError(
-        "the response stream cannot continue",
-        where=Where(stage=Stage.PREFILL),
-        why="the KV transfer was corrupt, and the repeated prefill produced a different first token",
-        hint="Retry the request.",
-    )
-
-
 _Act = Callable[[Attempts, RequestEvent, float], Sequence[Command]]
 
 _STAGE_OF_STATE = {
     State.CHOOSING: Stage.ADMISSION,
-    State.GRANTING: Stage.GRANT,
+    State.PREPARING: Stage.DECODE,
     State.PREFILLING: Stage.PREFILL,
     State.DECODING: Stage.DECODE,
     State.CLOSING: Stage.DECODE,
@@ -520,7 +444,7 @@ _STAGE_OF_STATE = {
 # What a request is waiting for in each state, for the timeout error.
 _AWAITED = {
     State.CHOOSING: "a ready prefill/decode pair",
-    State.GRANTING: "KV blocks on the decode instance",
+    State.PREPARING: "the decode instance to detokenize its output",
     State.PREFILLING: "the first token",
     State.DECODING: "the next token",
     State.WAITING: "its next attempt",
@@ -529,23 +453,20 @@ _AWAITED = {
 _TRANSITIONS: dict[tuple[State, type[RequestEvent]], _Act] = {
     (State.CHOOSING, Chosen): Attempts._chosen,
     (State.CHOOSING, Failed): Attempts._failed,
-    (State.GRANTING, Granted): Attempts._granted,
-    (State.GRANTING, Failed): Attempts._failed,
-    (State.PREFILLING, FirstToken): Attempts._first_token,
+    (State.PREPARING, Prepared): Attempts._start_prefill,
+    (State.PREPARING, Failed): Attempts._failed,
     (State.PREFILLING, DecodeReady): Attempts._start_decode,
     (State.PREFILLING, Closed): Attempts._closed_before_token,
     (State.PREFILLING, Failed): Attempts._failed,
     (State.PREFILLING, Recalled): Attempts._recall,
     (State.DECODING, Recalled): Attempts._recall,
     (State.DECODING, Decoded): Attempts._decoded,
-    (State.DECODING, Reported): Attempts._stream_ended,
     (State.DECODING, Closed): Attempts._stream_ended,
     (State.DECODING, Failed): Attempts._failed,
     (State.DECODING, Moved): Attempts._move,
     (State.DECODING, TookOver): Attempts._take_over,
     **{(state, Stayed): Attempts._call_off_move for state in _STAGE_OF_STATE if state is not State.CLOSING},
     (State.CLOSING, Decoded): Attempts._close,
-    (State.CLOSING, Reported): Attempts._close,
     (State.CLOSING, Closed): Attempts._close,
     (State.CLOSING, Failed): Attempts._close,
     (State.CLOSING, TimerFired): Attempts._close,

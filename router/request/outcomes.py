@@ -12,7 +12,6 @@ from typing import Any
 from kvferry.common.logs import shown
 from kvferry.common.metrics import Metrics
 from kvferry.errors import KvferryError, Reason, Stage
-from kvferry.handoff import HandoffReport
 from kvferry.router.fleet.blame import PausedError
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.request import steps
@@ -21,7 +20,6 @@ from kvferry.router.request.lifecycle import Rules
 from kvferry.router.request.outputs import OutputProgress, OutputQueue
 from kvferry.router.request.position import Position
 from kvferry.router.request.request_failures import RequestFailures
-from kvferry.router.request.stats import RequestStats
 from kvferry.router.request.steps import Part
 from kvferry.router.request.suspicion import Suspicion
 from kvferry.router.scheduling.policy import Progress
@@ -43,9 +41,8 @@ class Outcomes:
         queue: OutputQueue[Any],
         request_id: str,
         rules: Rules,
-        stats: RequestStats,
         suspicion: Suspicion,
-        count_handoff: Callable[[HandoffReport | KvferryError], None],
+        count_handoff: Callable[[KvferryError], None],
         evidence: Evidence,
         metrics: Metrics,
         running: RunningClock,
@@ -58,7 +55,6 @@ class Outcomes:
         self._queue = queue
         self._request_id = request_id
         self._rules = rules
-        self._stats = stats
         self._suspicion = suspicion
         self._count_handoff = count_handoff
         self._evidence = evidence
@@ -98,9 +94,7 @@ class Outcomes:
         self._failures.note_retry(pair, error)
 
     def report_handoff(self, event: steps.RequestEvent) -> None:
-        """Count the hand-off that ``event`` ends, if any."""
-        if isinstance(event, steps.Reported) and self._stats.report:
-            self._count_handoff(self._stats.report)
+        """Count the hand-off whose failure ``event`` reports, if any."""
         if isinstance(event, steps.Failed) and event.error.where.stage is Stage.HANDOFF:
             self._count_handoff(event.error)
 
@@ -113,7 +107,7 @@ class Outcomes:
         if error is None:
             self._failures.report_outliers(flight.pair, demand.model)
             return
-        is_client_behind = self._rules.streams and self._queue.items
+        is_client_behind = bool(self._queue.items)
         if error.reason is not Reason.DEADLINE_EXCEEDED or is_client_behind:
             return
         silent_since = max(flight.times[Progress.DISPATCHED], self._progress.last_token_at)

@@ -141,8 +141,3 @@ class OutputProgress:
 
     def forget_first_token(self) -> None:
         self.first_token_at = None
-
-    def start_over(self) -> None:
-        """Forget output that the client has not seen."""
-        self.has_output = False
-        self.first_token_at = None

@@ -7,10 +7,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Protocol
 
-from kvferry.errors import Reason
 from kvferry.router.admission.gate import Gate
 from kvferry.router.admission.queue import Entry
-from kvferry.router.request import steps
 from kvferry.router.scheduling.demand import Demand
 
 # Leaving the queue before the request's own timeout yields a 429, which clients retry, instead of a 504.
@@ -97,16 +95,6 @@ class Permit:
     def expire(self) -> bool:
         """Make :meth:`acquire` raise now, because the request's time is up. Return False if the request is not waiting."""
         return self._entry is not None and self._gate.expire(self._entry)
-
-    def note_event(self, event: steps.RequestEvent) -> None:
-        """Track whether the request is waiting for a sidecar's KV blocks.
-
-        Engines that allocate their own blocks already serve requests in order.
-        """
-        if self._entry and isinstance(event, steps.Failed) and event.error.reason is Reason.OUT_OF_BLOCKS:
-            self._gate.controller.note_pool_full(self._entry, self._now())
-        elif self._entry and isinstance(event, steps.FirstToken):
-            self._gate.controller.note_allocated(self._entry)
 
     def release(self) -> None:
         if self._entry:

@@ -153,7 +153,7 @@ class RequestFailures:
         self._evidence.report_failure(pair, error, model)
         scope = find_scope(error)
         peer = error.where.peer
-        if pair.decode.standalone and peer and scope is not Scope.MODEL:
+        if peer and scope is not Scope.MODEL:
             (self._failures.prefills if part is Part.PREFILL else self._failures.decodes)[peer] = error
             if scope is Scope.UNDECIDED and peer in pair.key:
                 self._suspects[peer] = error

@@ -72,7 +72,7 @@ class Run(Generic[T]):
     # For the task that serves the client.
 
     async def pieces(self) -> AsyncGenerator[T, None]:
-        """Yield the output, all of it at the end if the request does not stream. Closing the generator aborts the request.
+        """Yield the output. Closing the generator aborts the request.
 
         Raises the KvferryError that ended the request.
         """
@@ -122,7 +122,7 @@ class Run(Generic[T]):
         report = self.handoff_report
         return {
             "prefill": pair.prefill.label if pair else None,
-            "decode": pair.decode.label if pair and (pair.decode.standalone or self.stats.completion_tokens > 1) else None,
+            "decode": pair.decode.label if pair else None,
             "path": report.path.value if report else None,
             "kv_bytes": report.bytes if report else None,
             "gbps": report.gigabytes_per_second if report else None,
@@ -150,7 +150,7 @@ class Run(Generic[T]):
             self._driver.report(event, output)
         if not record.tasks.is_in_step():
             await asyncio.sleep(0)  # The calling task has been cancelled, and gets its CancelledError here.
-        elif record.rules.streams and record.queue.is_full:
+        elif record.queue.is_full:
             await record.queue.wait_until_drained()
 
     def keep_alive(self, output: T) -> None:

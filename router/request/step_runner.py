@@ -97,7 +97,7 @@ class StepRunner:
         if part is Part.CHOICE or position.attempt is None:
             return error
         has_stalled = self._now() < self._rules.deadline and self._running.has_just_stalled(started)
-        return await diagnose_step(position.attempt, position.pair, part, error, has_router_stalled=has_stalled)
+        return await diagnose_step(position.attempt, part, error, has_router_stalled=has_stalled)
 
 
 @contextlib.contextmanager

@@ -16,7 +16,7 @@ class Part(Enum):
     __hash__ = object.__hash__
 
     CHOICE = "choice"
-    GRANT = "grant"
+    PREPARE = "prepare"
     PREFILL = "prefill"
     DECODE = "decode"
 
@@ -25,7 +25,7 @@ class Part(Enum):
         return _STAGES[self]
 
 
-_STAGES = {Part.CHOICE: Stage.ADMISSION, Part.GRANT: Stage.GRANT, Part.PREFILL: Stage.PREFILL, Part.DECODE: Stage.DECODE}
+_STAGES = {Part.CHOICE: Stage.ADMISSION, Part.PREPARE: Stage.DECODE, Part.PREFILL: Stage.PREFILL, Part.DECODE: Stage.DECODE}
 
 
 class Chosen(msgspec.Struct, frozen=True):
@@ -34,22 +34,12 @@ class Chosen(msgspec.Struct, frozen=True):
     aggregated: bool = False
 
 
-class Granted(msgspec.Struct, frozen=True):
-    """Event: the decode instance has reserved blocks for the request's KV."""
+class Prepared(msgspec.Struct, frozen=True):
+    """Event: the request that resumes an interrupted stream is ready to be sent."""
 
 
 class DecodeReady(msgspec.Struct, frozen=True):
-    """Event: the router can now send the request to the decode instance.
-
-    It takes the place of :class:`FirstToken` for engines whose decode instance also generates the first token.
-    """
-
-
-class FirstToken(msgspec.Struct, frozen=True):
-    """Prefill produced the token with ID ``token``. If ``last`` is set, it ends the response."""
-
-    last: bool
-    token: int
+    """Event: the router can now send the request to the decode instance."""
 
 
 class Decoded(msgspec.Struct, frozen=True):
@@ -61,10 +51,6 @@ class Decoded(msgspec.Struct, frozen=True):
 
     last: bool
     has_token: bool = True
-
-
-class Reported(msgspec.Struct, frozen=True):
-    """The prefill instance has sent its report of the KV transfer."""
 
 
 class Closed(msgspec.Struct, frozen=True):
@@ -130,11 +116,9 @@ class CallerLeft(msgspec.Struct, frozen=True):
 
 RequestEvent = (
     Chosen
-    | Granted
+    | Prepared
     | DecodeReady
-    | FirstToken
     | Decoded
-    | Reported
     | Closed
     | Failed
     | Moved
@@ -151,8 +135,8 @@ class Choose(msgspec.Struct, frozen=True):
     """Command to choose a prefill and a decode instance. Its outcome is a Chosen or a Failed event."""
 
 
-class OpenGrant(msgspec.Struct, frozen=True):
-    pass
+class Prepare(msgspec.Struct, frozen=True):
+    """Command to build the request that resumes an interrupted stream. Its outcome is a Prepared or a Failed event."""
 
 
 class StartPrefill(msgspec.Struct, frozen=True):
@@ -169,12 +153,6 @@ class Emit(msgspec.Struct, frozen=True):
 
 class Cancel(msgspec.Struct, frozen=True):
     part: Part
-
-
-class Revoke(msgspec.Struct, frozen=True):
-    """Command to free the KV blocks that are reserved for this request's hand-off, because decode will not use them."""
-
-    why: str
 
 
 class Blame(msgspec.Struct, frozen=True):
@@ -231,12 +209,11 @@ class End(msgspec.Struct, frozen=True):
 
 Command = (
     Choose
-    | OpenGrant
+    | Prepare
     | StartPrefill
     | StartDecode
     | Emit
     | Cancel
-    | Revoke
     | Blame
     | Retry
     | Discard

@@ -104,7 +104,7 @@ class Timeline(msgspec.Struct):
             ("prefill", chosen[0], warm, ready[0], demand.hit_weight),
             ("decode", chosen[1], [], ready[1], flight.decode_hit_weight),
         ]
-        if chosen[0] is chosen[1] and chosen[1].instance.standalone:
+        if chosen[0] is chosen[1]:
             sides = [("decode", chosen[1], [], ready[1], demand.hit_weight)]
         for role, winner, preferred, others, weight in sides:
             for record in dict.fromkeys((winner, *preferred, *islice(others, _MAX_ALTERNATIVES))):

@@ -10,7 +10,7 @@ import math
 from enum import StrEnum
 
 from kvferry.handoff import HandoffReport
-from kvferry.router.fleet.instances import SGLANG, Pair
+from kvferry.router.fleet.instances import VLLM, Pair
 from kvferry.router.request.timeline import Span, Timeline
 
 
@@ -84,8 +84,8 @@ def _list_boundaries(
 
     prefill = calls.get("prefill")
     decode_ready = timeline.find_tokenized_at(calls.get("decode"))
-    # If the instance that prefills also sends the first token, the time to first token has no transfer or decode stage.
-    if prefill is None or not pair.decode.standalone:
+    # Without a hand-off, the time to first token has no transfer or decode stage.
+    if prefill is None:
         return [*boundaries, (TtftStage.TOKENIZE, decode_ready), (TtftStage.PREFILL, math.inf)]
 
     prefill_ready = timeline.find_tokenized_at(prefill)
@@ -95,10 +95,10 @@ def _list_boundaries(
     busy = report.transfer_seconds if report else 0.0
     queued = report.queue_seconds if report else 0.0
     tail = queued + report.tail_seconds if report else 0.0
-    # SGLang starts a prefill only once the decode instance has the request too, so the prefill stage starts when both have
-    # tokenized. Its prefill instance responds only after the KV transfer, so subtract ``tail``, the time by which the transfer
-    # outlasted the computation.
-    if pair.decode.kv_format.engine == SGLANG:
+    # SGLang and the reference engine start a prefill only once the decode instance has the request too, so the prefill stage
+    # starts when both have tokenized. Their prefill instance responds only after the KV transfer, so subtract ``tail``, the time
+    # by which the transfer outlasted the computation.
+    if pair.decode.kv_format.engine != VLLM:
         prefill_ready = max(prefill_ready, decode_ready)
         prefilled = min(prefill.end, first_token_at) - tail
     else:

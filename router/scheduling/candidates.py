@@ -1,4 +1,4 @@
-"""Decides which instances a policy may choose from: compatibility, capacity, cooldowns and earlier failures. Pure."""
+"""Decides which instances a policy may choose from: compatibility, cooldowns and earlier failures. Pure."""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from kvferry.router.fleet.blame import Target
-from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.demand import Demand, Failures, has_prompt
 from kvferry.types import Role
 
-# Standalone instances per side that one request may fail on, so that a harmful request cannot reach all of them.
+# Instances per side that one request may fail on, so that a harmful request cannot reach all of them.
 _MAX_FAILURES = 3
 # This admits every cooldown but that of a paused instance, which is infinite.
 _ANY_COOLDOWN = sys.float_info.max
@@ -35,7 +34,6 @@ class Candidates:
     decodes: Sequence[Record]
     allows_local: bool
     _registry: Registry | None = None
-    _num_tokens: int = 0
     _avoided: Collection[Target] = ()
     is_beside_pool: bool = False
 
@@ -50,8 +48,6 @@ class Candidates:
             return False
         if self._registry is None:
             return True
-        if self._num_tokens and self._num_tokens > Pair(prefill.instance, decode.instance).max_tokens:
-            return False
         key = prefill.instance.name, decode.instance.name
         return key not in self._avoided and not self._registry.is_blocked(key)
 
@@ -103,7 +99,7 @@ def find_usable(registry: Registry, demand: Demand, failures: Failures, now: flo
     suspended = registry.ledger.find_suspended(demand.model, now)
     if demand.is_prefill_only:
         prefills = [registry.records[name] for name in registry.list_ready(demand.model, demand.engine, side=0)]
-        if available := _prefer_available(prefills, 0, {*failures.decodes, *failures.excluded}, suspended, now):
+        if available := _prefer_available(prefills, {*failures.decodes, *failures.excluded}, suspended, now):
             yield [Candidates((), available, allows_local=True)]
         return
     if demand.sibling_prefill and not demand.aggregated:
@@ -118,19 +114,19 @@ def find_usable(registry: Registry, demand: Demand, failures: Failures, now: flo
         return
     if registry.is_changing(demand.model, demand.engine, now) and not registry.serves(demand.model, demand.engine):
         return  # A decode instance is about to load the adapter.
-    standalone = registry.find_standalone(demand.model, demand.engine)
+    listed = registry.find_decodes(demand.model, demand.engine)
     excluded = {*failures.decodes, *failures.excluded}
     # An unhealthy instance may have recovered since its last check, so it is better than none.
-    for records in ([each for each in standalone if each.is_ready], standalone):
-        if decodes := _prefer_available(records, demand.num_tokens, excluded, suspended, now):
+    for records in ([each for each in listed if each.is_ready], listed):
+        if decodes := _prefer_available(records, excluded, suspended, now):
             yield [Candidates((), decodes, allows_local=True)]
     # A paused engine can still tokenize text.
-    if not has_prompt(demand) and (paused := _select(standalone, 0, excluded, math.inf)):
+    if not has_prompt(demand) and (paused := _select(listed, excluded, math.inf)):
         yield [Candidates((), paused, allows_local=True)]
 
 
 def has_alternative(registry: Registry, demand: Demand, excluded: Collection[Target]) -> bool:
-    """Return whether ready standalone instances that are neither paused nor ``excluded`` can serve a request."""
+    """Return whether ready instances that are neither paused nor ``excluded`` can serve a request."""
 
     def has_usable(records: Iterable[Record]) -> bool:
         return any(each.is_ready and not each.is_paused and each.instance.name not in excluded for each in records)
@@ -139,7 +135,7 @@ def has_alternative(registry: Registry, demand: Demand, excluded: Collection[Tar
         return has_usable(registry.records[name] for name in registry.list_ready(demand.model, demand.engine, side=0))
     if demand.needs_handoff:
         return any(all(map(has_usable, sides)) for sides in registry.find_ready(demand.model, demand.engine))
-    return has_usable(registry.find_standalone(demand.model, demand.engine))
+    return has_usable(registry.find_decodes(demand.model, demand.engine))
 
 
 def _find_pairs(
@@ -158,8 +154,8 @@ def _find_pairs(
         yield [
             _build_class(prefills, decodes)
             for senders, receivers in registry.find_ready(demand.model, demand.engine)
-            if (prefills := _prefer_available(senders, 0, no_prefills, suspended, now))
-            and (decodes := _prefer_available(receivers, 0, no_decodes, suspended, now))
+            if (prefills := _prefer_available(senders, no_prefills, suspended, now))
+            and (decodes := _prefer_available(receivers, no_decodes, suspended, now))
         ]
 
 
@@ -174,17 +170,16 @@ def _combine(
 ) -> list[Candidates]:
     """Return the classes without ``avoided`` pairs and ``unwanted`` instances. ``max_cooldown`` applies to decode instances."""
     found = []
-    num_tokens = demand.num_tokens
     excluded = failures.excluded.union(unwanted)
     for senders, receivers in registry.find_ready(demand.model, demand.engine):
-        decodes = _select(receivers, num_tokens, {*failures.decodes, *excluded}, max_cooldown)
+        decodes = _select(receivers, {*failures.decodes, *excluded}, max_cooldown)
         if not decodes:
             continue
         if decodes[0].instance.serves_alone:
             found.append(Candidates((), decodes, allows_local=True))
-        elif prefills := _select(senders, num_tokens - 1, {*failures.prefills, *excluded}, now):
-            allows_local = decodes[0].instance.standalone and not demand.needs_handoff
-            found.append(Candidates(prefills, decodes, allows_local, registry, num_tokens, avoided))
+        elif prefills := _select(senders, {*failures.prefills, *excluded}, now):
+            allows_local = not demand.needs_handoff
+            found.append(Candidates(prefills, decodes, allows_local, registry, avoided))
     return found
 
 
@@ -196,13 +191,11 @@ def _build_class(prefills: Sequence[Record], decodes: Sequence[Record]) -> Candi
 
 
 def _prefer_available(
-    records: Iterable[Record], num_tokens: int, excluded: Collection[str], suspended: Collection[Target], now: float
+    records: Iterable[Record], excluded: Collection[str], suspended: Collection[Target], now: float
 ) -> Sequence[Record]:
-    return _select(records, num_tokens, {*excluded, *suspended}, now) or _select(records, num_tokens, excluded, _ANY_COOLDOWN)
+    return _select(records, {*excluded, *suspended}, now) or _select(records, excluded, _ANY_COOLDOWN)
 
 
-def _select(records: Iterable[Record], num_tokens: float, excluded: Collection[Target], max_cooldown: float) -> Sequence[Record]:
+def _select(records: Iterable[Record], excluded: Collection[Target], max_cooldown: float) -> Sequence[Record]:
     found = [each for each in records if each.cooldown_until <= max_cooldown]
-    if num_tokens > 0:
-        found = [each for each in found if num_tokens <= each.instance.max_tokens]
     return tuple([each for each in found if each.instance.name not in excluded] if excluded else found)

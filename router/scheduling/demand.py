@@ -21,7 +21,7 @@ class Demand:
     """What a request needs from the instances that serve it.
 
     Attributes:
-        num_tokens: Tokens that must fit into the KV pools, or 0 if the engine checks that itself.
+        num_tokens: Always 0, because each engine checks by itself whether a request fits into its KV cache.
         hit_ratios: The fraction of the prompt that each instance caches, by instance name.
         hit_weight: The number of in-flight requests that a full hit on the prefill instance outweighs.
         aggregated: The request cannot be split.
@@ -107,12 +107,12 @@ class Demand:
 
 def has_prompt(demand: Demand) -> bool:
     """Return whether a request needs prefill, unlike one that tokenizes text or reads a stored response."""
-    return bool(demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes)
+    return bool(demand.prompt_tokens or demand.prompt_bytes)
 
 
 @dataclass(slots=True)
 class Failures:
-    """Where a request has failed. It uses ``pairs`` again only as a last resort, and the named standalone instances never.
+    """Where a request has failed. It uses ``pairs`` again only as a last resort, and the named instances never.
 
     Attributes:
         excluded: Instances that it must not use although they have not failed.

@@ -117,7 +117,7 @@ class Forecast:
         self.profile = profile
         self.network = network
         num_estimated = max(round(demand.prompt_bytes * profile.tokens_per_byte.value), demand.num_media * TOKENS_PER_MEDIUM)
-        self.num_tokens = demand.prompt_tokens or demand.num_tokens or num_estimated or 1
+        self.num_tokens = demand.prompt_tokens or num_estimated or 1
         self.response = profile.lengths.predict(demand.min_output_tokens, demand.max_output_tokens, profile.prompt_cost)
         self._source = source
         self._unstored = self._count_rest(demand.stored_ratios[source.instance.name]) if source else 0

@@ -41,7 +41,7 @@ def measure_occupancy(record: Record, profile: Profile) -> Occupancy:
         num_prompt_tokens + responses.extra_context_tokens + num_grown,
         kv.kv_share * (decodes.unique_fraction * num_held + kv.sending_tokens) + max(num_grown, kv.unseen_tokens),
         _find_max_sequences(record),
-        min(kv.capacity_tokens, record.instance.max_tokens) or 1,
+        kv.capacity_tokens or 1,
     )
 
 

@@ -8,7 +8,7 @@ import json
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import httpx
 
@@ -18,7 +18,14 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.router.api.auth import StateKeys
 from kvferry.router.app import Router
 from tests.fakes import https
-from tests.fakes.node import FakeNode
+
+
+class Node(Protocol):
+    """An instance that runs for as long as its router."""
+
+    async def start(self, directory: EmbeddedDirectory) -> None: ...
+
+    async def die(self) -> None: ...
 
 
 @dataclass
@@ -36,7 +43,7 @@ class FakeCluster:
             return bool(body["whole"] or is_decode_only)
 
         try:
-            await eventually(answered, "all pairs serve")
+            await eventually(answered, "all instances serve")
         except AssertionError as error:
             error.add_note((await self.http.get("/ready")).text)
             raise
@@ -49,10 +56,6 @@ class FakeCluster:
         return await self.http.post(
             "/v1/chat/completions", json={"model": "tiny", "messages": messages, "temperature": 0, **body}
         )
-
-    async def idle(self, nodes: Sequence[FakeNode], seconds: float = 10.0) -> float:
-        """Wait until no node has anything of any request."""
-        return await eventually(lambda: not any(node.busy for node in nodes), "all nodes are idle", seconds)
 
     async def metrics(self) -> str:
         return (await self.http.get("/metrics")).text
@@ -83,7 +86,7 @@ async def eventually(condition: Callable[[], Any], what: str, seconds: float = 1
 
 @contextlib.asynccontextmanager
 async def serving(
-    nodes: Sequence[FakeNode], *, wait_ready: bool = True, listed_in: Any = None, keys: StateKeys | None = None, **options: Any
+    nodes: Sequence[Node], *, wait_ready: bool = True, listed_in: Any = None, keys: StateKeys | None = None, **options: Any
 ) -> AsyncIterator[FakeCluster]:
     """Start ``nodes`` and a router with ``RouterConfig(**options)``, and stop all of them on exit."""
     directory = listed_in or EmbeddedDirectory(SystemClock())

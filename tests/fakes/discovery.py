@@ -2,13 +2,11 @@
 
 from dataclasses import replace
 
-from kvferry.clock import SystemClock
-from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
 from kvferry.node import EngineInfo
 from kvferry.types import Role
 from tests.fakes.cluster import eventually
-from tests.fakes.node import FakeNode
+from tests.fakes.sidecar import fake_sidecar
 from tests.fakes.vllm import FakeVllm, VllmCluster, listening
 
 PROMPT = "0123456789abcdef" * 16
@@ -17,22 +15,17 @@ PROMPT = "0123456789abcdef" * 16
 class Fleet(VllmCluster):
     """A router without flags. The first letter of a node's name selects its role."""
 
-    def __init__(self, cluster, stack, model_dir, hub):
+    def __init__(self, cluster, stack):
         super().__init__(cluster.http, [], [], cluster)
         self.stack = stack
-        self.model_dir = model_dir
-        self.hub = hub
         self.kept = {}
         self.servers = {}
         self.nodes = {}
 
-    async def start_node(self, name, directory=None):
+    async def start_node(self, name):
         role = {"p": Role.PREFILL, "d": Role.DECODE, "s": Role.STORE, "b": Role.BOTH}[name[0]]
-        node = FakeNode(name, role, self.model_dir, self.hub)
-        await node.start(directory or EmbeddedDirectory(SystemClock()))
-        self.stack.push_async_callback(node.die)
-        self.nodes[name] = node.info
-        return node.info
+        self.nodes[name] = await self.stack.enter_async_context(fake_sidecar(name, role))
+        return self.nodes[name]
 
     async def add(self, *names):
         for name in names:

@@ -107,33 +107,31 @@ def _explore_request_edges() -> list[_Edge]:
     errors = PeerUnavailableError("lost"), InternalError("bug"), ChecksumMismatchError("corrupt"), CancelledByCallerError("left")
     events: list[steps.RequestEvent] = [
         steps.Chosen(aggregated=True), steps.DecodeReady(),
-        steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7), steps.FirstToken(last=False, token=8),
-        steps.FirstToken(last=True, token=7), steps.Decoded(last=False), steps.Decoded(last=True), steps.Reported(),
+        steps.Chosen(), steps.Prepared(), steps.Decoded(last=False), steps.Decoded(last=True),
         steps.Closed(steps.Part.PREFILL), steps.Closed(steps.Part.DECODE),
-        *(steps.Failed(part, error) for part in steps.Part for error in errors),
+        *(steps.Failed(part, error, resumable=True) for part in steps.Part for error in errors),
         steps.TimerFired(), steps.DeadlinePassed(), steps.CallerLeft(), steps.Moved(), steps.TookOver(), steps.Stayed(),
         steps.Recalled(),
     ]  # fmt: skip
     found: dict[_Edge, None] = {}
-    for needs_decode in (True, False):
-        machine = attempt.Attempts(attempt.Rules(needs_decode=needs_decode, streams=True, deadline=1e9, max_attempts=3))
-        machine.start()
-        todo = [machine]
-        seen = {_snapshot(machine)}
-        while todo:
-            machine = todo.pop(0)
-            for event in events:
-                if isinstance(event, (steps.Moved, steps.Recalled)) and machine.attempt > 1:  # Nothing else bounds their number.
-                    continue
-                after = copy.deepcopy(machine)
-                try:
-                    after.handle(event, 0.0)
-                except InternalError:
-                    continue
-                found[machine.state, _format_event(type(event).__name__), after.state] = None
-                if _snapshot(after) not in seen:
-                    seen.add(_snapshot(after))
-                    todo.append(after)
+    machine = attempt.Attempts(attempt.Rules(deadline=1e9, max_attempts=3, max_failovers=1))
+    machine.start()
+    todo = [machine]
+    seen = {_snapshot(machine)}
+    while todo:
+        machine = todo.pop(0)
+        for event in events:
+            if isinstance(event, (steps.Moved, steps.Recalled)) and machine.attempt > 1:  # Nothing else bounds their number.
+                continue
+            after = copy.deepcopy(machine)
+            try:
+                after.handle(event, 0.0)
+            except InternalError:
+                continue
+            found[machine.state, _format_event(type(event).__name__), after.state] = None
+            if _snapshot(after) not in seen:
+                seen.add(_snapshot(after))
+                todo.append(after)
     order: list[Enum] = list(attempt.State)
     return sorted(found, key=lambda edge: (order.index(edge[0]), order.index(edge[2]), edge[1]))
 
@@ -143,6 +141,6 @@ def _snapshot(machine: attempt.Attempts) -> str:
 
 
 def _format_event(name: str) -> str:
-    """Convert a name such as ALL_ARRIVED or FirstToken to lower-case words."""
+    """Convert a name such as ALL_ARRIVED or DecodeReady to lower-case words."""
     spaced = "".join(f" {letter}" if letter.isupper() and not name.isupper() and "_" not in name else letter for letter in name)
     return spaced.replace("_", " ").strip().lower()

@@ -68,7 +68,7 @@ def _to_json(lookup: pb.CacheLookup) -> dict[str, Any]:
         "namespace": lookup.tenant,
         "age_seconds": lookup.age_seconds,
         "block_tokens": lookup.block_tokens or None,
-        "not_compared": lookup.not_compared or None,
+        "not_compared": None,
         "parts": [
             {
                 "first": part.first_block,
@@ -132,5 +132,3 @@ def _show(console: Console, lookup: pb.CacheLookup) -> None:
         outcome = part.outcome.replace("_", " ") + when + (f": {part.detail}" if part.detail else "")
         table.add_row(f"{first}-{end - 1}" if part.num_blocks > 1 else str(first), tokens, outcome)
     console.print(table)
-    if lookup.not_compared:
-        console.print(f"Could not search other tenants and models: {lookup.not_compared}")

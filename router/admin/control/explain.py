@@ -1,4 +1,4 @@
-"""Collects a request's cache lookups from the sidecars, and finds out why blocks were missed."""
+"""Collects a request's cache lookups from the sidecars, with the causes of their misses."""
 
 from __future__ import annotations
 

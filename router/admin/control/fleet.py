@@ -11,6 +11,7 @@ from itertools import chain, pairwise
 from typing import Any, TypeVar
 
 from kvferry.common.pacing import gather_paced
+from kvferry.common.protocol.generation import REFERENCE
 from kvferry.common.redact import redact
 from kvferry.control import Empty
 from kvferry.errors import KvferryError, NotFoundError
@@ -100,6 +101,12 @@ class Member:
     def is_follower(self) -> bool:
         """Whether the sidecar has only further ranks of an engine that another sidecar announces."""
         return any(each.status and each.status.info.sidecar == each.node for each in self.pools)
+
+    @property
+    def is_reference(self) -> bool:
+        """Whether it runs the reference engine, whose only prefix cache is its store."""
+        engines = (each.status.info.engine for each in self.pools if each.status)
+        return any(each.kind == REFERENCE for each in engines if each)
 
     @cached_property
     def worker(self) -> WorkerInfo | None:

@@ -148,16 +148,16 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
 
     other_versions: list[tuple[Pool, LocatedBlocks]] = []
 
-    async def search_salts(pool: Pool, worker: WorkerInfo, salts: Sequence[str]) -> list[LocatedBlocks]:
+    async def search_salts(member: Member, pool: Pool, worker: WorkerInfo, salts: Sequence[str]) -> list[LocatedBlocks]:
         found = []
         for salt, lookahead in _list_key_spaces(salts):
-            namespace = get_namespace(as_salt=worker.role is Role.STORE and not is_client_salt(salt))
+            namespace = get_namespace(as_salt=not (member.is_reference or is_client_salt(salt)))
             keys = await compute_keys(namespace, worker.fingerprint, worker.layout.block_tokens, salt, lookahead)
             if keys or not lookahead:
                 found.append(await _locate(fleet, pool, LocateBlocks(tuple(keys))))
         return found
 
-    async def search_rank(pool: Pool) -> LocatedBlocks:
+    async def search_rank(member: Member, pool: Pool) -> LocatedBlocks:
         if pool.status is None or (worker := pool.last_worker) is None:
             return LocatedBlocks()
         latest_salt = pool.status.key_salt
@@ -165,17 +165,17 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
         # SGLang announces the salt of its new weights to its pools, which list it among their clients' salts.
         current_salt = next(filter(_is_named, pool.status.client_salts), current_salt)
         salts = [current_salt, *pool.status.client_salts]
-        if worker.role is Role.STORE and not worker.context:  # The clients of earlier releases do not report their salt.
+        if worker.role is Role.STORE and not worker.context:  # After a restart, no client may have reported its salt yet.
             salts.append(make_client_salt(worker.layout, ""))
-        found = await search_salts(pool, worker, salts)
+        found = await search_salts(member, pool, worker, salts)
         best = max(found, key=_rank_match)
         if current_salt != latest_salt:  # The previous weights' blocks are no match, but can still be unpinned and evicted.
-            found += await search_salts(pool, worker, [latest_salt])
+            found += await search_salts(member, pool, worker, [latest_salt])
         other_versions.extend((pool, each) for each in found if each is not best and _has_blocks(each))
         return best
 
     async def search(member: Member) -> Match:
-        ranks = await asyncio.gather(*map(search_rank, member.stores))
+        ranks = await asyncio.gather(*(search_rank(member, pool) for pool in member.stores))
         slots = member.cache.find_slots(compute_hashes(member.cache.block_tokens)) if member.cache else []
         others = [(pool, located) for pool, located in other_versions if pool in member.stores]
         num_blocks = member.block_tokens and len(tokens) // member.block_tokens
@@ -224,7 +224,7 @@ def _list_key_spaces(announced: Sequence[str]) -> list[tuple[str, int]]:
     spaces = []
     for salt, lookahead in map(split_salt, announced):
         spaces.append((salt, lookahead))
-        spaces.append((salt, 0))  # Earlier releases ignored vLLM's lookahead.
+        spaces.append((salt, 0))  # A store may hold blocks from releases that ignored vLLM's lookahead.
         if _is_named(salt) or not salt:  # SGLang announces none, and vLLM only with its first request.
             spaces.append((salt, 1))
     return list(dict.fromkeys(spaces))

@@ -92,8 +92,8 @@ class ProxyAttempt(ABC, Generic[M]):
         self._opening = b""  # Events that wait for the first output.
         self._report: asyncio.Future[HandoffReport | None] | None = None
 
-    async def reserve(self) -> None:
-        """Build the body that continues the stream after a failover. The engine allocates its own blocks."""
+    async def prepare_resume(self) -> None:
+        """Build the body that continues the stream after a failover."""
         detokenize = partial(self._monitors[self._decode].client.detokenize, self._call.headers)
         self._body = await self._recorder.build_body(self._body, detokenize)
 

@@ -47,7 +47,7 @@ M = TypeVar("M", bound=ProxyMonitor)
 
 _CALL_SECONDS = 2.0
 _TOKENIZE_SECONDS = 30.0
-# Pause in requests for hand-off reports to a sidecar that is unreachable or too old to provide them.
+# Pause in requests for hand-off reports to a sidecar that is unreachable.
 _REPORT_PAUSE_SECONDS = 10.0
 _RETENTION_SECONDS = 120.0
 _MAX_STATIC_DRAINS = 4096
@@ -218,7 +218,7 @@ class ProxyBackend(ABC, Generic[M]):
 
     def resolve_model(self, name: str) -> str:
         """Return ``name``, or the first decode instance's base model if the request names none."""
-        decodes = () if name else self.registry.find_standalone(ANY_MODEL, self.engine)
+        decodes = () if name else self.registry.find_decodes(ANY_MODEL, self.engine)
         return name or next((model for each in decodes for model in each.instance.models if model), ANY_MODEL)
 
     def find_only_model_at_zero(self) -> str | None:

@@ -103,9 +103,7 @@ class ProxyMonitor:
         self, client: Client, role: Role, engine: str, *, catalog: Catalog, clock: Clock, registry: Registry, scheduler: Scheduler
     ) -> None:
         self.client = client
-        self.instance = Instance(
-            client.name, role, kv_format=KvFormat(engine=engine, is_local=_is_local(engine, role)), standalone=True
-        )
+        self.instance = Instance(client.name, role, kv_format=KvFormat(engine=engine, is_local=_is_local(engine, role)))
         self.adapters: list[str] = []
         self.adapter_paths: dict[str, str] = {}
         self.max_adapters = math.inf

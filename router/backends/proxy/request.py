@@ -112,14 +112,7 @@ class ProxyRequest(ABC, Generic[B]):
     recording: Recording
 
     def __init__(self, id_: str, call: Call, backend: B, arrived: float, deadline: float, idle_seconds: float) -> None:
-        rules = Rules(
-            needs_decode=True,
-            streams=True,
-            deadline=deadline,
-            max_attempts=self.max_attempts,
-            max_failovers=backend.max_failovers,
-            needs_grant=False,
-        )
+        rules = Rules(deadline, self.max_attempts, backend.max_failovers)
         only = call.audit.only if call.audit else None
         self.run: Run[bytes] = Run(
             id_, self, rules, arrived=arrived, idle_seconds=idle_seconds, only=only, drivers=backend.drivers

@@ -125,7 +125,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         try:
             token_outputs.check(self.call.path, self.call.body)
         except InvalidRequestError:
-            if any(each.instance.serves_alone for each in self._backend.registry.find_standalone(self._model, SGLANG)):
+            if any(each.instance.serves_alone for each in self._backend.registry.find_decodes(self._model, SGLANG)):
                 return True
             raise
         return False
@@ -227,7 +227,7 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def decode(self) -> Ending | None:
         if self._pair.decode.serves_alone and self._call.path in SPLIT_PATHS:
-            await self.reserve()  # An attempt without a hand-off has no separate step for that.
+            await self.prepare_resume()  # An attempt without a hand-off has no separate step for that.
             self._decode_body = self._build_whole_body()
         elif self._offer and self._pair.is_aggregated:
             _, self._decode_body = self._build_bodies()

@@ -109,7 +109,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
     async def decode(self) -> Ending:
         if self._aborted:
             return self._report_abort(self._aborted)
-        await self.reserve()  # An aggregated attempt starts here.
+        await self.prepare_resume()  # An aggregated attempt starts here.
         if move := self._run.position.move:
             await self._fetch_moving_kv(move)
         if not self._prefill_progress.is_awaited:

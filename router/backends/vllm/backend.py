@@ -161,7 +161,7 @@ class VllmBackend(ProxyBackend[Monitor]):
 
     def splits_samples(self, model: str) -> bool:
         """Return whether every decode instance of a model can serve all samples of a request from one hand-off."""
-        records = self.registry.find_standalone(model, self.engine)
+        records = self.registry.find_decodes(model, self.engine)
         return all(Feature.SAMPLES in self.monitors[each.instance.name].features for each in records if each.is_ready)
 
     async def place_session(self, model: str, failures: Failures, deadline: float) -> Flight:

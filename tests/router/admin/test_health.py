@@ -30,7 +30,7 @@ def create_announcer(registry):
 
     def announce(*names):
         nodes = [build_announcement(name, Role.DECODE, "http://host", "host:1") for name in names]
-        registry.set_instances([Instance("http://host", Role.DECODE, standalone=True, node=node) for node in nodes], 0)
+        registry.set_instances([Instance("http://host", Role.DECODE, node=node) for node in nodes], 0)
         tracker.update()
         return {name: each.state for name, each in tracker.instances.items()}
 

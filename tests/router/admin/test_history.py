@@ -93,7 +93,7 @@ def test_cache_savings_survive_engine_restarts_and_are_converted_to_seconds_once
 )
 def test_request_history_shows_decode_as_starting_at_the_end_of_prefill_or_the_first_token(prefill, spans, expected):
     log = RequestLog()
-    pair = Pair(*(Instance(name, Role.BOTH, standalone=True) for name in (prefill, "d")))
+    pair = Pair(*(Instance(name, Role.BOTH) for name in (prefill, "d")))
     log.add(
         FinishedRequest("r", 0, 0, 7, "", "", "", "ok", pair=pair, timeline=Timeline([Span(*each) for each in spans]), ttft=4)
     )

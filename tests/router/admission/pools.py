@@ -27,7 +27,7 @@ class Pools(Scheduler):
             for role in (Role.PREFILL, Role.DECODE):
                 for number in range(size):
                     name = f"{model}-{role.value}-{number}"
-                    instances.append(Instance(name, role, (model, f"{model}-lora"), KvFormat(engine=VLLM), standalone=True))
+                    instances.append(Instance(name, role, (model, f"{model}-lora"), KvFormat(engine=VLLM)))
         self.registry.set_instances(instances, 0)
         for status in self.registry.statuses():
             self.registry.record_probe(status.pair, None, 0)
@@ -40,7 +40,7 @@ class Pools(Scheduler):
         self.rejections = []
 
     def estimate(self, demand, now):
-        num_tokens = demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes // 4
+        num_tokens = demand.prompt_tokens or demand.prompt_bytes // 4
         queue = max(0.0, self.prefill_choice.backlog.prefills.busy_until - now)
         plan = PrefillPlan(self.prefill_choice, queue, 0.0, num_tokens / 1000, num_tokens)
         return Prediction(plan, self.decodes[0], 0.0, 0.0, TPOT)
@@ -51,7 +51,7 @@ class Pools(Scheduler):
             record.backlog.prefills.busy_until = NOW + seconds
 
     def submit(self, num_tokens=1000, model="m", tenant="", now=NOW, **demand):
-        entry = Entry(Demand(model, num_tokens, engine=VLLM, **demand), tenant, now)
+        entry = Entry(Demand(model, prompt_tokens=num_tokens, engine=VLLM, **demand), tenant, now)
         if rejection := self.controller.submit(entry, now):
             self.rejections.append(rejection)
         return entry

@@ -1,12 +1,10 @@
 """Admission control as HTTP clients see it."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
-from kvferry.router.admission import capacity
-from tests.fakes.cluster import eventually, serving
+from tests.fakes.cluster import eventually
 from tests.fakes.vllm import REQUEST, vllm_cluster
 
 
@@ -49,19 +47,3 @@ async def test_retry_after_follows_the_duration_of_recent_requests(max_queue, du
         assert (await router.ask()).headers["retry-after"] == expected
         hold.set()
         await asyncio.gather(*tasks)
-
-
-async def test_small_prompts_do_not_starve_one_that_needs_the_whole_pool(nodes, monkeypatch):
-    monkeypatch.setattr(capacity, "_STARVATION_SECONDS", 0.1)
-    prefill, decode = nodes
-    prefill.script.prefill_seconds = 0.5
-    decode.layout = replace(decode.layout, blocks=32)
-    async with serving(nodes) as cluster:
-        small = []
-        large = None
-        while large is None or not large.done():
-            small.append(asyncio.create_task(cluster.complete(prompt=[5], max_tokens=2)))
-            await asyncio.sleep(0.1)
-            if large is None and decode.grants:
-                large = asyncio.create_task(cluster.complete(prompt=[5] * 125, max_tokens=2))
-        assert {each.status_code for each in await asyncio.gather(large, *small)} == {200}

@@ -150,24 +150,6 @@ def test_request_that_times_out_in_the_admission_queue_reports_the_limit_that_de
     assert pools.controller.expire(pools.submit(), NOW).cause is cause
 
 
-@pytest.mark.parametrize("ending", ["allocated", "released"])
-def test_smaller_requests_wait_once_a_large_one_has_lacked_blocks_for_two_seconds(ending):
-    pools = Pools()
-    controller = pools.controller
-    large = pools.submit(5000)
-    controller.note_pool_full(large, NOW)
-    controller.note_pool_full(large, NOW + 1)
-    assert pools.admits(now=NOW + 1.9)
-    assert pools.admits(5000, now=NOW + 2)
-    assert pools.admits(model="other", now=NOW + 2)
-    assert not pools.admits(now=NOW + 2)
-    if ending == "allocated":
-        controller.note_allocated(large)
-    else:
-        controller.release(large, NOW + 2)
-    assert controller.admit_next(NOW + 2)
-
-
 def test_queue_deadline_is_the_ttft_objective_minus_the_predicted_prefill_time():
     pools = Pools(max_requests=1, max_queue=1, ttft_objective=3)
     pools.submit()

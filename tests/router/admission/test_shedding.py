@@ -21,7 +21,7 @@ from tests.router.admission.pools import NOW, Pools
 
 
 def create_entry(tenant):
-    return Entry(Demand("m", 1000, engine=VLLM), tenant, NOW, num_bytes=1)
+    return Entry(Demand("m", prompt_tokens=1000, engine=VLLM), tenant, NOW, num_bytes=1)
 
 
 def submit(pools, tenant, count=1):

@@ -35,9 +35,9 @@ async def test_bytes_in_flight_are_bounded_and_released():
         assert prefill.bodies[-1]["text"] == decode.bodies[-1]["text"] == LONG
 
 
-async def test_routing_without_exact_prompt_tokens_is_counted_by_cause(model_dir, hub):
+async def test_routing_without_exact_prompt_tokens_is_counted_by_cause():
     async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
-        fleet = Fleet(cluster, stack, model_dir, hub)
+        fleet = Fleet(cluster, stack)
         await fleet.start_node("sp")
         await fleet.announce("sp", sidecar="p")
         await fleet.add("p", "d")

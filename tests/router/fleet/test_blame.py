@@ -73,11 +73,10 @@ def test_timeouts_stop_routing_to_an_instance_only_if_other_instances_succeed():
 
 def test_success_resets_the_cooldown():
     registry = Registry()
-    error = PeerUnavailableError("")
-    registry.set_instances([Instance("d", Role.DECODE, standalone=True)], 0)
+    registry.set_instances([Instance("d", Role.DECODE)], 0)
     for now in range(3):
-        registry.instance_failed("d", error, now)
+        registry.instance_failed("d", now)
     assert registry.records["d"].cooldown_until == 3
     registry.instance_succeeded("d", 4)
-    registry.instance_failed("d", error, 5)
+    registry.instance_failed("d", 5)
     assert registry.records["d"].cooldown_until == 5.25

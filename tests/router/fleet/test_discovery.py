@@ -22,7 +22,7 @@ from kvferry.router.fleet.listings import Listings
 from tests.fakes import https
 from tests.fakes.cluster import eventually
 from tests.fakes.discovery import PROMPT, route
-from tests.fakes.node import FINGERPRINT
+from tests.fakes.sidecar import FINGERPRINT
 from tests.fakes.vllm import ANSWER, FakeVllm, vllm_cluster
 
 

@@ -7,13 +7,11 @@ from dataclasses import replace
 import pytest
 from aiohttp.test_utils import RawTestServer
 
-from kvferry.clock import SystemClock
-from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import EngineInfo
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
-from tests.fakes.node import FINGERPRINT, FakeNode
 from tests.fakes.sglang import FakeSglang
+from tests.fakes.sidecar import FINGERPRINT, fake_sidecar
 from tests.fakes.vllm import ANSWER, REQUEST, FakeVllm
 
 # By the name in the error: the fields of an SGLang server's information, and the options of its sidecar's announcement.
@@ -30,14 +28,13 @@ UNCHANGED_NAME = {"data": [{"id": "tiny"}]}
 class Fleet:
     """A router, and fake engines that sidecars announce. The first letter of a name selects the role."""
 
-    def __init__(self, cluster, stack, model_dir, hub):
+    def __init__(self, cluster, stack):
         self.cluster = cluster
         self.registry = cluster.router.cluster.registry
         self.engines = {}
         self.servers = {}
         self.nodes = {}
         self._stack = stack
-        self._node_arguments = (model_dir, hub)
         self._kept = {}
 
     async def add(self, name, engine="sglang", info=UNCHANGED_NAME, **options):
@@ -45,11 +42,9 @@ class Fleet:
         self.engines[name] = fake = FakeSglang(role.value) if engine == "sglang" else FakeVllm(self._kept, models=("tiny",))
         fake.info = dict(info)
         self.servers[name] = await self._stack.enter_async_context(RawTestServer(fake.handle))
-        node = FakeNode(name, role, *self._node_arguments, **options)
-        await node.start(EmbeddedDirectory(SystemClock()))
-        self._stack.push_async_callback(node.die)
-        announced = EngineInfo(engine, f"http://127.0.0.1:{self.servers[name].port}", 1, replace(node.info.worker, model="tiny"))
-        self.nodes[name] = replace(node.info, worker=None, engine=announced)
+        node = await self._stack.enter_async_context(fake_sidecar(name, role, **options))
+        announced = EngineInfo(engine, f"http://127.0.0.1:{self.servers[name].port}", 1, replace(node.worker, model="tiny"))
+        self.nodes[name] = replace(node, worker=None, engine=announced)
         await self.cluster.directory.announce(self.nodes[name], 600)
 
     async def wait_for(self, *names):
@@ -62,10 +57,10 @@ class Fleet:
 
 
 @pytest.fixture
-async def fleet(model_dir, hub):
+async def fleet():
     # A request that waits gets 504.
     async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, idle_timeout=20) as cluster:
-        yield Fleet(cluster, stack, model_dir, hub)
+        yield Fleet(cluster, stack)
 
 
 async def add_mismatched(fleet, setting, leaving, engine="sglang", info=UNCHANGED_NAME):

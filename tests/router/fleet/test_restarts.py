@@ -9,16 +9,14 @@ import aiohttp
 import pytest
 import redis.asyncio
 
-from kvferry.clock import SystemClock
 from kvferry.common import open_files
-from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.router.fleet.listings import Listings
 from kvferry.types import Role
 from tests.fakes import https
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.discovery import Fleet, route
-from tests.fakes.node import FakeNode
+from tests.fakes.sidecar import describe_sidecar
 from tests.fakes.vllm import ANSWER, REQUEST, vllm_cluster
 from tests.support.redis_server import RedisServer
 
@@ -40,7 +38,7 @@ class CountingDirectory(RedisDirectory):
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
 @pytest.mark.parametrize("loss", ["restart", "flush"])
-async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(loss, model_dir, hub, tmp_path, monkeypatch):
+async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(loss, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
     monkeypatch.setattr("kvferry.router.fleet.listings._REFILL_SECONDS", 600)
@@ -53,7 +51,7 @@ async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(los
             stack.push_async_callback(directory.close)
             routers.append(await stack.enter_async_context(serving([], wait_ready=False, listed_in=directory)))
         await wait_for_polls(routers)
-        fleet = Fleet(routers[0], stack, model_dir, hub)
+        fleet = Fleet(routers[0], stack)
         await fleet.add("p", "d1", "d2")
         await wait_for_polls(routers)
 
@@ -82,9 +80,7 @@ async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(los
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
-async def test_router_with_600_open_streams_rejects_no_request_while_a_restarted_redis_is_repopulated(
-    model_dir, hub, tmp_path, monkeypatch
-):
+async def test_router_with_600_open_streams_rejects_no_request_while_a_restarted_redis_is_repopulated(tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     with contextlib.suppress(ImportError):  # Earlier releases can run this test, and fail it.
         monkeypatch.setattr("kvferry.router.fleet.listings._REFILL_SECONDS", 600)
@@ -98,7 +94,7 @@ async def test_router_with_600_open_streams_rejects_no_request_while_a_restarted
         # The streams are silent, which must not count as a hang.
         router = await stack.enter_async_context(serving([], wait_ready=False, listed_in=directory, stall_timeout=600))
         await wait_for_polls([router])
-        fleet = Fleet(router, stack, model_dir, hub)
+        fleet = Fleet(router, stack)
         await fleet.add("p", "d1", "d2", "d3")
         decodes = [fleet.servers[name] for name in ("d1", "d2", "d3")]
         for each in decodes:
@@ -122,14 +118,12 @@ async def test_router_with_600_open_streams_rejects_no_request_while_a_restarted
                 stream.result().close()
 
 
-async def test_nodes_that_do_not_return_after_an_outage_are_removed(model_dir, hub):
-    node = FakeNode("d", Role.DECODE, model_dir, hub)
-    await node.start(EmbeddedDirectory(SystemClock()))
-    await node.die()
+def test_nodes_that_do_not_return_after_an_outage_are_removed():
+    node = describe_sidecar("d", Role.DECODE)
     listings = Listings()
-    listings.complete((node.info,), b"", 0)
+    listings.complete((node,), b"", 0)
     listings.note_outage()
-    assert [listings.complete((), b"", now) for now in (100, 109, 110)] == [(node.info,), (node.info,), ()]
+    assert [listings.complete((), b"", now) for now in (100, 109, 110)] == [(node,), (node,), ()]
 
 
 async def test_stopping_router_serves_a_request_that_is_still_uploading_before_it_exits():

@@ -16,7 +16,7 @@ def test_stalled_link_is_blocked_both_ways_and_named_while_both_ends_are_listed(
     store = replace(b, address=NodeAddress("b.store0", "1"), control="b:1#store0", sidecar="b")
     reporter = node_from_json(node_to_json(replace(a, stalled_peers=("b:2",))))
     registry = Registry()
-    registry.set_instances([Instance(each.address.node.upper(), Role.BOTH, standalone=True, node=each) for each in (a, b, c)], 0)
+    registry.set_instances([Instance(each.address.node.upper(), Role.BOTH, node=each) for each in (a, b, c)], 0)
 
     registry.set_nodes([reporter, b, store, c])
     assert [registry.is_blocked(tuple(key)) for key in ("AB", "BA", "AC", "CB")] == [True, True, False, False]

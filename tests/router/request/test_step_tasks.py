@@ -37,9 +37,9 @@ class Request:
 
 async def test_first_step_started_by_a_finishing_request_step_reuses_its_asyncio_task():
     request = Request()
-    request.start(Part.GRANT, lambda: (request.start(Part.PREFILL, waits=True), request.start(Part.DECODE, waits=True)))
-    assert await request.settle() == [Part.GRANT, Part.PREFILL, Part.DECODE]
-    assert request.tasks[Part.GRANT] is request.tasks[Part.PREFILL] is not request.tasks[Part.DECODE]
+    request.start(Part.PREPARE, lambda: (request.start(Part.PREFILL, waits=True), request.start(Part.DECODE, waits=True)))
+    assert await request.settle() == [Part.PREPARE, Part.PREFILL, Part.DECODE]
+    assert request.tasks[Part.PREPARE] is request.tasks[Part.PREFILL] is not request.tasks[Part.DECODE]
     request.steps.cancel(Part.PREFILL)
     assert (await request.settle())[3:] == [("cancelled", Part.PREFILL)]
     request.steps.cancel_all()

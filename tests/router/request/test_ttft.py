@@ -30,7 +30,7 @@ def split(engine, calls, first_token_at, transfer=None):
         timeline.begin(name, start).end = end
         if tokenize_seconds:
             timeline.note_tokenized(name, start, TokenizeTime(tokenize_seconds, has_fastokens=False))
-    pair = Pair(*(Instance(name, Role.BOTH, kv_format=KvFormat(engine=engine), standalone=engine != REFERENCE) for name in "pd"))
+    pair = Pair(*(Instance(name, Role.BOTH, kv_format=KvFormat(engine=engine)) for name in "pd"))
     report = transfer and HandoffReport("r", None, None, Path.TCP, 1, 1, 1, *transfer)
     return split_ttft(timeline, 0, first_token_at, pair, report)
 
@@ -52,7 +52,7 @@ CASES = {
         (0, 20, 40, 0, 30),
     ),
     "SGLang": (SGLANG, [PREFILL, ("decode", 10, 200, 25)], (0, 25, 31, 4, 30)),
-    "reference": (REFERENCE, [("prefill", 10, 104, 0), ("decode", 100, 200, 0)], (0, 0, 90, 0, 0)),
+    "reference": (REFERENCE, [("prefill", 10, 70, 0), ("decode", 10, 200, 0)], (0, 0, 56, 4, 30)),
 }
 
 

@@ -32,8 +32,7 @@ class Fleet:
         self.scheduler = Scheduler(self.registry, policy or LeastCost())
         roles = {"p": Role.PREFILL, "d": Role.DECODE}
         self.instances = {
-            name: Instance(name, roles[name[0]], ("m",), KvFormat(engine=VLLM), standalone=True, rack=name[1:])
-            for name in names.split()
+            name: Instance(name, roles[name[0]], ("m",), KvFormat(engine=VLLM), rack=name[1:]) for name in names.split()
         }
         self.registry.set_instances(list(self.instances.values()), 0)
         for status in self.registry.statuses():

@@ -12,7 +12,7 @@ ADAPTERS = ("a", "b", "c")
 def create_pool(roles, tpot_objective=0.0):
     """Return the scheduler. Each instance serves the model ``m`` and its adapters."""
     kv_format = KvFormat(engine=VLLM)
-    instances = [Instance(f"i{n}", role, ("m", *ADAPTERS), kv_format, standalone=True) for n, role in enumerate(roles)]
+    instances = [Instance(f"i{n}", role, ("m", *ADAPTERS), kv_format) for n, role in enumerate(roles)]
     registry = Registry()
     registry.set_instances(instances, 0)
     for status in registry.statuses():

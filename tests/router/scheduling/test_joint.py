@@ -9,11 +9,10 @@ from kvferry.config import Placement
 from kvferry.keys import block_keys
 from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.router.scheduling.demand import Demand
-from kvferry.types import Role
 from tests.fakes.cluster import serving
 from tests.fakes.discovery import PROMPT, Fleet
-from tests.fakes.node import FINGERPRINT, FakeNode
 from tests.fakes.sglang import serve_pair
+from tests.fakes.sidecar import FINGERPRINT
 
 
 @pytest.fixture(autouse=True)
@@ -34,9 +33,9 @@ async def explain(cluster, response):
     return (await cluster.http.post("/admin/api/ExplainRequest", json=body)).json()["request"]["routing"]
 
 
-async def test_joint_placement_on_vllm_chooses_between_peer_fetch_recompute_and_prefill_on_decode(model_dir, hub):
+async def test_joint_placement_on_vllm_chooses_between_peer_fetch_recompute_and_prefill_on_decode():
     async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
-        fleet = Fleet(cluster, stack, model_dir, hub)
+        fleet = Fleet(cluster, stack)
         for name in "pd":
             store = await fleet.start_node(f"s{name}")
             await fleet.announce(f"s{name}", sidecar=name, key_salt="version:7" * (name == "d"))
@@ -64,9 +63,9 @@ async def test_joint_placement_on_vllm_chooses_between_peer_fetch_recompute_and_
         assert (len(fleet.servers["p"].asked), await fleet.counted('undivided_requests_total{why="local_prefill"}')) == (4, 1)
 
 
-async def test_joint_placement_finds_a_vllm_prefix_stored_with_speculative_decoding_keys(model_dir, hub):
+async def test_joint_placement_finds_a_vllm_prefix_stored_with_speculative_decoding_keys():
     async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
-        fleet = Fleet(cluster, stack, model_dir, hub)
+        fleet = Fleet(cluster, stack)
         store = await fleet.start_node("sp")
         await fleet.announce("sp", sidecar="p", key_salt="lookahead 1;")
         await fleet.add("p", "d")
@@ -85,16 +84,3 @@ async def test_sglang_request_never_prefills_on_the_decode_instance_despite_a_lo
         prefill.backlog.prefills.busy_until += 1e4
         assert (await cluster.http.post("/generate", json={"text": "a"})).json() == {"text": "decode"}
         assert (len(server.bodies), decode.backlog.kv.capacity_tokens) == (1, 160)
-
-
-async def test_reference_worker_is_told_to_recompute_if_a_peer_fetch_would_be_slower(model_dir, hub):
-    roles = {"p": Role.PREFILL, "d1": Role.DECODE, "d2": Role.DECODE}
-    nodes = [FakeNode(name, role, model_dir, hub) for name, role in roles.items()]
-    prompt = list(range(1, 34))
-    async with serving(nodes, placement=Placement.JOINT) as cluster:
-        keys = block_keys("", FINGERPRINT, nodes[1].info.worker.layout.block_tokens, prompt)
-        await cluster.directory.report(InventoryReport(nodes[1].info.address, tuple(keys)))
-        for seconds in (0, 1e3):
-            cluster.router.cluster.scheduler.network.predict_seconds = lambda *_, seconds=seconds, **__: seconds
-            await cluster.complete(prompt=prompt)
-        assert [work.skip_peer_fetch for work in nodes[0].prefills] == [False, True]

@@ -108,7 +108,7 @@ def test_degraded_links_are_avoided_but_not_excluded(policy, size):
 @each_policy
 def test_failures_and_cooldowns_outweigh_cache_hits(policy):
     fleet = Fleet("p1 p2 p3 d1 d2 d3", policy)
-    fleet.registry.instance_failed("p1", ERROR, 0)
+    fleet.registry.instance_failed("p1", 0)
     fleet.registry.pair_failed(Pair(fleet.instances["p2"], fleet.instances["d2"]), ERROR, 0)
     failures = Failures({("p2", "d3"), ("p3", "d2")}, decodes={"d1": ERROR})
     assert set(fleet.count_choices(failures=failures, hit_ratios={"p1": 1, "p2": 1, "d1": 1, "d2": 1})) == {"p3-d3"}

@@ -12,7 +12,7 @@ from tests.support.redis_server import RedisServer
 
 
 @pytest.fixture
-async def replicas(model_dir, hub, tmp_path, monkeypatch):
+async def replicas(tmp_path, monkeypatch):
     monkeypatch.setattr(discovery, "FakeVllm", CountingVllm)
     monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.1)
     monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.3)
@@ -27,7 +27,7 @@ async def replicas(model_dir, hub, tmp_path, monkeypatch):
         await eventually(replicas.server.socket.exists, "Redis listens")
         for options in ({"audit_rate": 1.0}, {"placement": Placement.LOAD}, {"max_queue": 100}):
             await replicas.start(**options)
-        replicas.fleet = discovery.Fleet(replicas.routers[0], stack, model_dir, hub)
+        replicas.fleet = discovery.Fleet(replicas.routers[0], stack)
         await replicas.fleet.add("p", "d")
         for router in replicas.routers:
             await router.ready()

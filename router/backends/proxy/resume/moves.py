@@ -188,7 +188,7 @@ class Mover:
         waited = now - self._attempts[attempt]
         min_tries = sum(attempt.tried.values()) // _TRIES_PER_BACKOFF
         ranks: dict[str, tuple[bool, int, bool, bool, int]] = {}
-        for record in self._registry.find_standalone(attempt.model, origin.instance.kv_format.engine):
+        for record in self._registry.find_decodes(attempt.model, origin.instance.kv_format.engine):
             instance = record.instance
             if not record.is_ready or record.is_paused or record.cooldown_until > now or instance.name in self._leaving:
                 continue

@@ -15,7 +15,7 @@ from kvferry.types import Role
 from kvferry.workers.adapter_receipts import ReceiptMiddleware
 from tests.fakes.adapters import AdapterEngine
 from tests.fakes.cluster import eventually, serving
-from tests.fakes.node import FakeNode
+from tests.fakes.sidecar import fake_sidecar
 from tests.fakes.vllm import listening
 from tests.support.redis_server import RedisServer
 
@@ -26,10 +26,9 @@ only_vllm = pytest.mark.parametrize("fleet", ["vllm"], indirect=True)
 class Fleet:
     """Announced instances, whose role is the first letter of their name. Calls go to the router that started last."""
 
-    def __init__(self, engine, stack, model_dir, hub):
+    def __init__(self, engine, stack):
         self.engine = engine
         self.stack = stack
-        self.node_arguments = model_dir, hub
         self.directory = EmbeddedDirectory(SystemClock())
         self.files = {"/a": "first", "/b": "second"}
         self.kept = {}
@@ -54,11 +53,9 @@ class Fleet:
             role = Role.PREFILL if name[0] == "p" else Role.DECODE
             server = self.servers[name] = AdapterEngine(self.engine, role.value, model, self.files, self.kept)
             url = await self.stack.enter_async_context(listening(server))
-            node = FakeNode(name, role, *self.node_arguments)
-            await node.start(EmbeddedDirectory(SystemClock()))
-            self.stack.push_async_callback(node.die)
-            engine = EngineInfo(self.engine, url, 1, replace(node.info.worker, model=model))
-            await self.directory.announce(replace(node.info, worker=None, engine=engine), 600)
+            node = await self.stack.enter_async_context(fake_sidecar(name, role))
+            engine = EngineInfo(self.engine, url, 1, replace(node.worker, model=model))
+            await self.directory.announce(replace(node, worker=None, engine=engine), 600)
         if self.router:
             await self.wait_until_ready()
 
@@ -89,13 +86,13 @@ class Fleet:
 
 
 @pytest.fixture(params=["vllm", "sglang"])
-async def fleet(request, model_dir, hub, monkeypatch):
+async def fleet(request, monkeypatch):
     monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.2)
     monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
     monkeypatch.setattr("kvferry.router.shared.state._WAIT_SECONDS", 20.0)
     async with contextlib.AsyncExitStack() as stack:
-        yield Fleet(request.param, stack, model_dir, hub)
+        yield Fleet(request.param, stack)
 
 
 async def test_adapter_reaches_present_new_and_restarted_instances_until_it_is_unloaded(fleet):

@@ -99,7 +99,7 @@ class Fleet:
         self.loop = SimLoop(Random(0))
         self.loop.block(1000)
         registry = Registry()
-        template = Instance("", Role.DECODE, ("m",), make_format(), standalone=True, can_resume=True, can_prove=True)
+        template = Instance("", Role.DECODE, ("m",), make_format(), can_resume=True, can_prove=True)
         registry.set_instances([replace(template, name=name) for name in ("source", "b", "a")], 0)
         for status in registry.statuses():
             registry.record_probe(status.pair, None, 0)
