@@ -5,30 +5,26 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from kvferry.handoff import Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
 from kvferry.layout import Layout
 from kvferry.node import NodeInfo
-from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, NodeId, OwnerId, Pin, RequestId
+from kvferry.types import BlockId, NodeAddress, NodeId, OwnerId, Pin, RequestId
 
 __all__ = [
     "Acquire",
     "Acquired",
     "Announce",
     "Attached",
-    "AwaitGrant",
     "CopyProgress",
     "CopyPrompt",
     "Drain",
     "DrainProgress",
     "Empty",
     "EvictPrompt",
-    "Extend",
     "FetchBlocks",
     "FindBlocks",
     "Lease",
     "ListPrompts",
-    "OpenGrant",
     "OpenPool",
     "OpenRank",
     "OpenedPool",
@@ -36,11 +32,9 @@ __all__ = [
     "PinPrompt",
     "PoolPurpose",
     "Prefetch",
-    "PushOpen",
     "RankPools",
     "Receive",
     "ReservePart",
-    "RevokeGrant",
     "Seal",
 ]
 
@@ -48,28 +42,6 @@ __all__ = [
 @dataclass(frozen=True, slots=True)
 class Empty:
     """A request or response without fields."""
-
-
-@dataclass(frozen=True, slots=True)
-class OpenGrant:
-    """Asks a decode daemon to allocate blocks for a prompt of ``tokens`` tokens and let a peer write them.
-
-    Attributes:
-        keys: Keys of the prompt's full blocks, computed for ``namespace`` with the granting daemon's block size.
-    """
-
-    request: RequestId
-    tokens: int
-    keys: tuple[BlockKey, ...]
-    timeout_seconds: float
-    namespace: Namespace = NO_NAMESPACE
-
-
-@dataclass(frozen=True, slots=True)
-class RevokeGrant:
-    grant: GrantId
-    epoch: Epoch
-    why: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,12 +359,6 @@ class Acquired:
 
 
 @dataclass(frozen=True, slots=True)
-class Extend:
-    owner: OwnerId
-    blocks: int
-
-
-@dataclass(frozen=True, slots=True)
 class Seal:
     """Marks blocks of ``owner`` as completely written and caches each under its key.
 
@@ -405,34 +371,6 @@ class Seal:
     blocks: tuple[BlockId, ...]
     keys: tuple[BlockKey, ...]
     after: BlockKey | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class AwaitGrant:
-    grant: GrantId
-    epoch: Epoch
-
-
-@dataclass(frozen=True, slots=True)
-class PushOpen:
-    """Starts sending a request's KV to the daemon that issued ``ticket``.
-
-    Attributes:
-        push: ID under which the worker's doorbell announces the pages. The worker chooses it, uniquely per attachment.
-        owner: Owner of the source blocks in the sending daemon's pool.
-        blocks: The source blocks in token order, if the engine manages allocation. It keeps them until the push ends.
-        from_device: Whether ``blocks`` are in the device memory that the worker has exported, instead of the arena.
-        namespace: The request's namespace, if the engine manages allocation.
-        prompt_tokens: Number of tokens to report, if the ticket counts whole blocks. Otherwise 0.
-    """
-
-    push: int
-    owner: OwnerId
-    ticket: Ticket
-    blocks: tuple[BlockId, ...] = ()
-    namespace: Namespace = NO_NAMESPACE
-    prompt_tokens: int = 0
-    from_device: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -93,7 +93,7 @@ def request_of(owner: OwnerId) -> RequestId:
 
 
 PROBE_PREFIX = "probe-"
-"""The request ID prefix of probes, the small requests with which a router tests a prefill/decode pair."""
+"""The request ID prefix of a lookup that a store leaves out of its hit statistics, such as a prompt's second one."""
 
 
 def is_probe(request: RequestId) -> bool:

@@ -1,7 +1,5 @@
 """Creates the arena, the shared memory that holds a sidecar's block pool, and passes it to the engine's worker.
 
-The worker also receives a *doorbell*: a ring buffer and an eventfd through which it notifies the sidecar.
-
 Memory is reserved before it is used, so writes cannot fail. A staging pool's arena gets all of it up front. A store's arena is
 *sparse*: it has its full size from the start, but gets its memory range by range, and a range that has memory is *backed*.
 
@@ -23,7 +21,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -46,17 +43,15 @@ from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 from kvferry.kvstore.numa import NumaNode
 from kvferry.kvstore.populating import choose_node, discard, drop_page_tables, fill_in_parallel, fill_queues, prefault
 
-__all__ = ["Arena", "ArenaKind", "AttachedMemory", "attach_arena", "create_arena", "send_arena"]
+__all__ = ["Arena", "ArenaKind", "attach_arena", "create_arena", "send_arena"]
 
 log = logging.getLogger(__name__)
 
 # The message that the sidecar sends to a worker on memory.sock: magic, version, arena size in bytes, and the number of the
-# worker's session (attachment). It carries three descriptors: the arena, and the ring buffer and eventfd through which the worker
-# notifies the sidecar.
+# worker's session (attachment). It carries the arena's descriptor.
 _MESSAGE = struct.Struct("<4sIQQ")
 _MAGIC = b"kvfm"
-_VERSION = 2
-_DESCRIPTORS = 3
+_VERSION = 3
 
 _SHM = Path("/dev/shm")  # noqa: S108 - only unnamed files are created there
 _CHUNK_BYTES = 64 << 20  # Threads allocate the arena in chunks of this size, and each chunk goes to one NUMA node.
@@ -298,18 +293,6 @@ _Allocate = Callable[[Arena], None] | None
 """Reserves a new arena's memory. None makes it sparse."""
 
 
-@dataclass(frozen=True, slots=True)
-class AttachedMemory:
-    """The arena that a worker receives from its sidecar, and the ring buffer and eventfd through which it notifies the sidecar.
-
-    The worker must close all three.
-    """
-
-    arena: Arena
-    ring_fd: int
-    event_fd: int
-
-
 def create_arena(
     pool_bytes: int,
     arena_dir: Path | None,
@@ -365,23 +348,20 @@ def _create_memfd(size: int, allocate: _Allocate) -> Arena:
     return _reserve(fd, size, ArenaKind.MEMFD, allocate)
 
 
-def send_arena(client: socket.socket, arena: Arena, attachment: int, doorbell: tuple[int, int], fd: int | None = None) -> None:
+def send_arena(client: socket.socket, arena: Arena, attachment: int, fd: int | None = None) -> None:
     """Send a worker the file descriptor of the KV pool's shared memory (arena) over a unix socket.
 
     The worker receives it with :func:`attach_arena`. Raises OSError if the worker has disconnected.
 
     Args:
-        doorbell: Two more descriptors to send: the ring buffer and eventfd through which the worker reports written pages.
         fd: A descriptor to send instead of ``arena.fd``, so that each worker can have its own file locks.
     """
     message = _MESSAGE.pack(_MAGIC, _VERSION, arena.size, attachment)
-    socket.send_fds(client, [message], [arena.fd if fd is None else fd, *doorbell])
+    socket.send_fds(client, [message], [arena.fd if fd is None else fd])
 
 
-def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: float) -> AttachedMemory:
+def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: float) -> Arena:
     """Receive the arena from a sidecar's memory.sock and map it, for the worker session numbered ``attachment``.
-
-    The result also has the ring buffer and eventfd through which the worker notifies the sidecar.
 
     Raises:
         PeerUnavailableError: The sidecar sent nothing within ``timeout`` seconds, or another worker has attached since.
@@ -393,34 +373,33 @@ def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: 
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
             client.settimeout(timeout)
             client.connect(str(socket_path))
-            data, fds, flags, _ = socket.recv_fds(client, _MESSAGE.size, _DESCRIPTORS, socket.MSG_WAITALL)
+            data, fds, flags, _ = socket.recv_fds(client, _MESSAGE.size, 1, socket.MSG_WAITALL)
     except OSError as error:
         raise PeerUnavailableError(
             "the sidecar's shared memory cannot be reached", where=where, why=str(error) or type(error).__name__
         ) from error
     try:
-        if flags & socket.MSG_CTRUNC:  # The kernel dropped descriptors because this process is at its limit.
+        if flags & socket.MSG_CTRUNC and not fds:  # The kernel dropped the descriptor because this process is at its limit.
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         _check(data, fds, arena_bytes, attachment, where)
-        arena = Arena(fds.pop(0), arena_bytes, ArenaKind.ATTACHED)
+        return Arena(fds.pop(0), arena_bytes, ArenaKind.ATTACHED)
     except OSError as error:
         _close_all(fds)
         raise MemoryUnavailableError("the sidecar's arena cannot be mapped", where=where, why=str(error)) from error
     except KvferryError:
         _close_all(fds)
         raise
-    return AttachedMemory(arena, *fds)
 
 
 def _check(data: bytes, fds: list[int], arena_bytes: int, attachment: int, where: Where) -> None:
-    """Validate the message and descriptors received from the memory socket."""
+    """Validate the message and descriptor received from the memory socket."""
     if not data:
         raise PeerUnavailableError(
             "the sidecar closed the memory socket",
             where=where,
             why="it shares memory with processes of root and its own user only, and only while a worker is attached",
         )
-    if len(data) != _MESSAGE.size or len(fds) != _DESCRIPTORS:
+    if len(data) != _MESSAGE.size or len(fds) != 1:
         why = f"received {len(data)} bytes and {len(fds)} file descriptors"
         raise ProtocolError("malformed response on the sidecar's memory socket", where=where, why=why)
     magic, version, size, number = _MESSAGE.unpack(data)

@@ -3,7 +3,7 @@ FUZZ := build/fuzz
 FUZZ_SECONDS ?= 60
 FUZZ_CXX := clang++ -std=c++17 -O1 -gline-tables-only -Ikvferry/native -fsanitize=fuzzer,address,undefined -fno-sanitize-recover=all \
 	-DFUZZING_BUILD_MODE_UNSAFE_FOR_PRODUCTION
-FUZZ_SOURCES := tests/native/fuzz/parsers.cpp $(wildcard $(addprefix kvferry/native/,doorbell.cpp endpoint.cpp common/*.cpp shm/*.cpp tcp/*.cpp))
+FUZZ_SOURCES := tests/native/fuzz/parsers.cpp $(wildcard $(addprefix kvferry/native/,endpoint.cpp common/*.cpp shm/*.cpp tcp/*.cpp))
 
 .PHONY: fuzz fuzz-parsers fuzz-events fuzz-json fuzz-values
 fuzz: fuzz-parsers fuzz-events fuzz-json fuzz-values ## fuzz the native parsers under ASan and UBSan for 4 x FUZZ_SECONDS (60)

@@ -36,16 +36,6 @@ class DaemonServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.OpenGrant = channel.unary_unary(
-                '/kvferry.v1.DaemonService/OpenGrant',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.OpenGrantRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.OpenGrantResponse.FromString,
-                _registered_method=True)
-        self.RevokeGrant = channel.unary_unary(
-                '/kvferry.v1.DaemonService/RevokeGrant',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.RevokeGrantRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.RevokeGrantResponse.FromString,
-                _registered_method=True)
         self.GetStatus = channel.unary_unary(
                 '/kvferry.v1.DaemonService/GetStatus',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.GetStatusRequest.SerializeToString,
@@ -137,20 +127,6 @@ class DaemonServiceServicer(object):
     """The control API for routers, peers and operators. No message carries KV. The metadata key kvferry-route-bin selects a pool;
     without it, calls go to the sidecar's primary pool.
     """
-
-    def OpenGrant(self, request, context):
-        """Allocate blocks for a prompt and allow one peer to write them.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RevokeGrant(self, request, context):
-        """Revoke a grant. Its blocks are freed, or quarantined until a write in flight has ended.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
 
     def GetStatus(self, request, context):
         """Return block counts, holders and recent hand-offs.
@@ -275,16 +251,6 @@ class DaemonServiceServicer(object):
 
 def add_DaemonServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'OpenGrant': grpc.unary_unary_rpc_method_handler(
-                    servicer.OpenGrant,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.OpenGrantRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.OpenGrantResponse.SerializeToString,
-            ),
-            'RevokeGrant': grpc.unary_unary_rpc_method_handler(
-                    servicer.RevokeGrant,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.RevokeGrantRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.RevokeGrantResponse.SerializeToString,
-            ),
             'GetStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.GetStatus,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.GetStatusRequest.FromString,
@@ -382,60 +348,6 @@ class DaemonService(object):
     """The control API for routers, peers and operators. No message carries KV. The metadata key kvferry-route-bin selects a pool;
     without it, calls go to the sidecar's primary pool.
     """
-
-    @staticmethod
-    def OpenGrant(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.DaemonService/OpenGrant',
-            kvferry_dot_proto_dot_daemon__pb2.OpenGrantRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.OpenGrantResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RevokeGrant(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.DaemonService/RevokeGrant',
-            kvferry_dot_proto_dot_daemon__pb2.RevokeGrantRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.RevokeGrantResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
 
     @staticmethod
     def GetStatus(request,
@@ -922,11 +834,6 @@ class AttachmentServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.AcquireRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.AcquireResponse.FromString,
                 _registered_method=True)
-        self.Extend = channel.unary_unary(
-                '/kvferry.v1.AttachmentService/Extend',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.ExtendRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ExtendResponse.FromString,
-                _registered_method=True)
         self.Seal = channel.unary_unary(
                 '/kvferry.v1.AttachmentService/Seal',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.SealRequest.SerializeToString,
@@ -936,16 +843,6 @@ class AttachmentServiceStub(object):
                 '/kvferry.v1.AttachmentService/Release',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.ReleaseRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReleaseResponse.FromString,
-                _registered_method=True)
-        self.AwaitGrant = channel.unary_unary(
-                '/kvferry.v1.AttachmentService/AwaitGrant',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitGrantRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitGrantResponse.FromString,
-                _registered_method=True)
-        self.Push = channel.unary_unary(
-                '/kvferry.v1.AttachmentService/Push',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.PushRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.PushResponse.FromString,
                 _registered_method=True)
         self.AwaitEvictions = channel.unary_stream(
                 '/kvferry.v1.AttachmentService/AwaitEvictions',
@@ -1044,13 +941,6 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Extend(self, request, context):
-        """Allocate more blocks for a sequence.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Seal(self, request, context):
         """Cache fully written blocks under their keys.
         """
@@ -1060,21 +950,6 @@ class AttachmentServiceServicer(object):
 
     def Release(self, request, context):
         """Release all blocks of a sequence.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def AwaitGrant(self, request, context):
-        """Wait for a grant to complete, then hold its blocks for the request's decode side.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Push(self, request, context):
-        """Send a request's pages as the worker reports them through its doorbell. Responds when the last page is acknowledged.
-        Cancellation aborts the hand-off.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1199,11 +1074,6 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.AcquireRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.AcquireResponse.SerializeToString,
             ),
-            'Extend': grpc.unary_unary_rpc_method_handler(
-                    servicer.Extend,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ExtendRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.ExtendResponse.SerializeToString,
-            ),
             'Seal': grpc.unary_unary_rpc_method_handler(
                     servicer.Seal,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.SealRequest.FromString,
@@ -1213,16 +1083,6 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     servicer.Release,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReleaseRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.ReleaseResponse.SerializeToString,
-            ),
-            'AwaitGrant': grpc.unary_unary_rpc_method_handler(
-                    servicer.AwaitGrant,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitGrantRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitGrantResponse.SerializeToString,
-            ),
-            'Push': grpc.unary_unary_rpc_method_handler(
-                    servicer.Push,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.PushRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.PushResponse.SerializeToString,
             ),
             'AwaitEvictions': grpc.unary_stream_rpc_method_handler(
                     servicer.AwaitEvictions,
@@ -1388,33 +1248,6 @@ class AttachmentService(object):
             _registered_method=True)
 
     @staticmethod
-    def Extend(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.AttachmentService/Extend',
-            kvferry_dot_proto_dot_daemon__pb2.ExtendRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.ExtendResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Seal(request,
             target,
             options=(),
@@ -1458,60 +1291,6 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/Release',
             kvferry_dot_proto_dot_daemon__pb2.ReleaseRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.ReleaseResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def AwaitGrant(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.AttachmentService/AwaitGrant',
-            kvferry_dot_proto_dot_daemon__pb2.AwaitGrantRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.AwaitGrantResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Push(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.AttachmentService/Push',
-            kvferry_dot_proto_dot_daemon__pb2.PushRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.PushResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -35,10 +35,6 @@ class DaemonServiceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DaemonServiceAsyncStub: ...
-    OpenGrant: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.OpenGrantRequest, _daemon_pb2.OpenGrantResponse]
-    """Allocate blocks for a prompt and allow one peer to write them."""
-    RevokeGrant: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RevokeGrantRequest, _daemon_pb2.RevokeGrantResponse]
-    """Revoke a grant. Its blocks are freed, or quarantined until a write in flight has ended."""
     GetStatus: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.GetStatusRequest, _daemon_pb2.GetStatusResponse]
     """Return block counts, holders and recent hand-offs."""
     ListPools: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListPoolsRequest, _daemon_pb2.ListPoolsResponse]
@@ -83,10 +79,6 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    OpenGrant: _aio.UnaryUnaryMultiCallable[_daemon_pb2.OpenGrantRequest, _daemon_pb2.OpenGrantResponse]  # type: ignore[assignment]
-    """Allocate blocks for a prompt and allow one peer to write them."""
-    RevokeGrant: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RevokeGrantRequest, _daemon_pb2.RevokeGrantResponse]  # type: ignore[assignment]
-    """Revoke a grant. Its blocks are freed, or quarantined until a write in flight has ended."""
     GetStatus: _aio.UnaryUnaryMultiCallable[_daemon_pb2.GetStatusRequest, _daemon_pb2.GetStatusResponse]  # type: ignore[assignment]
     """Return block counts, holders and recent hand-offs."""
     ListPools: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListPoolsRequest, _daemon_pb2.ListPoolsResponse]  # type: ignore[assignment]
@@ -128,22 +120,6 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
     """The control API for routers, peers and operators. No message carries KV. The metadata key kvferry-route-bin selects a pool;
     without it, calls go to the sidecar's primary pool.
     """
-
-    @_abc_1.abstractmethod
-    def OpenGrant(
-        self,
-        request: _daemon_pb2.OpenGrantRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.OpenGrantResponse, _abc.Awaitable[_daemon_pb2.OpenGrantResponse]]:
-        """Allocate blocks for a prompt and allow one peer to write them."""
-
-    @_abc_1.abstractmethod
-    def RevokeGrant(
-        self,
-        request: _daemon_pb2.RevokeGrantRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.RevokeGrantResponse, _abc.Awaitable[_daemon_pb2.RevokeGrantResponse]]:
-        """Revoke a grant. Its blocks are freed, or quarantined until a write in flight has ended."""
 
     @_abc_1.abstractmethod
     def GetStatus(
@@ -298,18 +274,10 @@ class AttachmentServiceStub:
     """Open a worker session. The first response describes the pool. When the stream ends, all of the worker's blocks are released."""
     Acquire: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.AcquireRequest, _daemon_pb2.AcquireResponse]
     """Allocate blocks for a sequence, reusing its longest cached prefix."""
-    Extend: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ExtendRequest, _daemon_pb2.ExtendResponse]
-    """Allocate more blocks for a sequence."""
     Seal: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.SealRequest, _daemon_pb2.SealResponse]
     """Cache fully written blocks under their keys."""
     Release: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ReleaseRequest, _daemon_pb2.ReleaseResponse]
     """Release all blocks of a sequence."""
-    AwaitGrant: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.AwaitGrantRequest, _daemon_pb2.AwaitGrantResponse]
-    """Wait for a grant to complete, then hold its blocks for the request's decode side."""
-    Push: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.PushRequest, _daemon_pb2.PushResponse]
-    """Send a request's pages as the worker reports them through its doorbell. Responds when the last page is acknowledged.
-    Cancellation aborts the hand-off.
-    """
     AwaitEvictions: _grpc.UnaryStreamMultiCallable[_daemon_pb2.AwaitEvictionsRequest, _daemon_pb2.AwaitEvictionsResponse]
     """Stream the keys of blocks that have left both memory and disk. The first response is empty and marks the start. The stream
     ends if the daemon loses track of evictions.
@@ -356,18 +324,10 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """Open a worker session. The first response describes the pool. When the stream ends, all of the worker's blocks are released."""
     Acquire: _aio.UnaryUnaryMultiCallable[_daemon_pb2.AcquireRequest, _daemon_pb2.AcquireResponse]  # type: ignore[assignment]
     """Allocate blocks for a sequence, reusing its longest cached prefix."""
-    Extend: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ExtendRequest, _daemon_pb2.ExtendResponse]  # type: ignore[assignment]
-    """Allocate more blocks for a sequence."""
     Seal: _aio.UnaryUnaryMultiCallable[_daemon_pb2.SealRequest, _daemon_pb2.SealResponse]  # type: ignore[assignment]
     """Cache fully written blocks under their keys."""
     Release: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ReleaseRequest, _daemon_pb2.ReleaseResponse]  # type: ignore[assignment]
     """Release all blocks of a sequence."""
-    AwaitGrant: _aio.UnaryUnaryMultiCallable[_daemon_pb2.AwaitGrantRequest, _daemon_pb2.AwaitGrantResponse]  # type: ignore[assignment]
-    """Wait for a grant to complete, then hold its blocks for the request's decode side."""
-    Push: _aio.UnaryUnaryMultiCallable[_daemon_pb2.PushRequest, _daemon_pb2.PushResponse]  # type: ignore[assignment]
-    """Send a request's pages as the worker reports them through its doorbell. Responds when the last page is acknowledged.
-    Cancellation aborts the hand-off.
-    """
     AwaitEvictions: _aio.UnaryStreamMultiCallable[_daemon_pb2.AwaitEvictionsRequest, _daemon_pb2.AwaitEvictionsResponse]  # type: ignore[assignment]
     """Stream the keys of blocks that have left both memory and disk. The first response is empty and marks the start. The stream
     ends if the daemon loses track of evictions.
@@ -431,14 +391,6 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         """Allocate blocks for a sequence, reusing its longest cached prefix."""
 
     @_abc_1.abstractmethod
-    def Extend(
-        self,
-        request: _daemon_pb2.ExtendRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.ExtendResponse, _abc.Awaitable[_daemon_pb2.ExtendResponse]]:
-        """Allocate more blocks for a sequence."""
-
-    @_abc_1.abstractmethod
     def Seal(
         self,
         request: _daemon_pb2.SealRequest,
@@ -453,24 +405,6 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.ReleaseResponse, _abc.Awaitable[_daemon_pb2.ReleaseResponse]]:
         """Release all blocks of a sequence."""
-
-    @_abc_1.abstractmethod
-    def AwaitGrant(
-        self,
-        request: _daemon_pb2.AwaitGrantRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.AwaitGrantResponse, _abc.Awaitable[_daemon_pb2.AwaitGrantResponse]]:
-        """Wait for a grant to complete, then hold its blocks for the request's decode side."""
-
-    @_abc_1.abstractmethod
-    def Push(
-        self,
-        request: _daemon_pb2.PushRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.PushResponse, _abc.Awaitable[_daemon_pb2.PushResponse]]:
-        """Send a request's pages as the worker reports them through its doorbell. Responds when the last page is acknowledged.
-        Cancellation aborts the hand-off.
-        """
 
     @_abc_1.abstractmethod
     def AwaitEvictions(

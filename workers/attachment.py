@@ -1,4 +1,4 @@
-"""The worker's client for its sidecar: attaches, maps the pool, allocates blocks and starts hand-offs.
+"""The worker's client for its sidecar: attaches, maps the pool and makes calls.
 
 The worker attaches again whenever the connection is lost. A restarted sidecar has a new pool, so the worker loses all blocks that
 it held.
@@ -10,21 +10,18 @@ import asyncio
 import logging
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from concurrent.futures import Future, wait
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
 
 import grpc.aio
 
-from kvferry.common import tracing
 from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.config import DEFAULT_SOCKET_DIR
-from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Seal
+from kvferry.control import Attached
 from kvferry.errors import (
     CancelledByCallerError,
     ConfigError,
@@ -33,12 +30,9 @@ from kvferry.errors import (
     MemoryUnavailableError,
     OverloadedError,
     PeerUnavailableError,
-    ProtocolError,
     Stage,
     Where,
 )
-from kvferry.handoff import HandoffReport
-from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore import arena_locks
 from kvferry.kvstore.arena import Arena, attach_arena
 from kvferry.kvstore.progress import extend_wait
@@ -46,11 +40,10 @@ from kvferry.kvstore.socket_paths import explain_denied, resolve_socket_dir
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel, has_tag
-from kvferry.transfer.native import Doorbell
-from kvferry.types import BlockId, Epoch, GrantId, OwnerId
+from kvferry.types import OwnerId
 from kvferry.workers.session.tasks import settle
 
-__all__ = ["Attachment", "DaemonBlocks", "Session", "SidecarChannel", "attach_memory", "keep_attached", "request_pool"]
+__all__ = ["Attachment", "Session", "SidecarChannel", "attach_memory", "keep_attached", "request_pool"]
 
 log = logging.getLogger(__name__)
 
@@ -59,9 +52,6 @@ R = TypeVar("R")
 # The timeout for short RPCs to the sidecar, such as releasing blocks. It exceeds the gRPC keepalive timeout, which normally
 # detects a stalled sidecar first.
 _CALL_SECONDS = 8.0
-# How long an engine step waits for the sidecar to allocate a request's blocks. This covers the p99 latency for 2,048 blocks. If
-# the allocation is slower, the request joins a later step.
-_STEP_WAIT_SECONDS = 0.025
 _RETRY_SECONDS = 0.2
 # The RPC that opens a pool has practically no timeout, because it also allocates the pool's memory. The caller decides how long
 # to wait, and the gRPC keepalive detects a frozen sidecar.
@@ -122,15 +112,12 @@ class Attachment:
     """One session with the sidecar: its Attach response, its mapped shared memory (``arena``) and the connections to it.
 
     Make RPCs through ``calls``, which chooses between the gRPC ``channel`` and the faster Unix socket ``framed``. Closing
-    ``channel`` ends the session. ``doorbell`` is a shared-memory queue that tells the sidecar which KV pages are ready to send.
-    Only one thread at a time may write to it.
+    ``channel`` ends the session.
     """
 
     attached: Attached
     arena: Arena
-    doorbell: Doorbell
     channel: grpc.aio.Channel
-    _pushes: Iterator[int] = field(default_factory=lambda: count(1))
     framed: FramedChannel | None = None
     on_timeout: Callable[[], None] | None = None
     """Called when an RPC times out, just before the session is closed and the sidecar may reuse the worker's blocks."""
@@ -142,21 +129,6 @@ class Attachment:
     @property
     def daemon(self) -> str:
         return f"sidecar {self.attached.address}"
-
-    async def await_grant(self, grant: GrantId, epoch: Epoch, timeout: float) -> tuple[BlockId, ...]:
-        """Wait until a peer has written the blocks that ``grant`` reserved for it, and take ownership of them.
-
-        Returns their IDs, or raises the transfer's error.
-        """
-        return await self.calls.call(api.AWAIT_GRANT, AwaitGrant(grant, epoch), timeout)
-
-    def new_push(self) -> int:
-        """Return a new ID for an outgoing hand-off, which the worker uses when it tells the sidecar that pages are ready."""
-        return next(self._pushes)
-
-    async def push(self, opening: PushOpen, timeout: float) -> HandoffReport:
-        """Have the sidecar send KV pages to a peer as the worker reports them ready. Cancellation aborts the hand-off."""
-        return await self.calls.call(api.PUSH, opening, timeout)
 
     async def release(self, owner: OwnerId) -> None:
         await self.ask(api.RELEASE, owner)
@@ -175,67 +147,15 @@ class Attachment:
             ) from error
 
 
-class DaemonBlocks:
-    """Blocking access to the sidecar's block pool from the engine thread.
+def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> Arena:
+    """Map the sidecar's shared KV memory (the arena).
 
-    Methods raise OutOfBlocksError, or PeerUnavailableError if the sidecar is gone.
+    Blocks for up to ``timeout`` seconds. Raises KvferryError if it cannot be obtained or mapped.
     """
-
-    def __init__(self, attachment: Attachment, loop: asyncio.AbstractEventLoop) -> None:
-        self._attachment = attachment
-        self._loop = loop
-
-    def acquire(
-        self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int, *, skip_peer_fetch: bool = False
-    ) -> Future[Acquired]:
-        """Ask the sidecar to allocate a request's blocks, and return the result's future after at most _STEP_WAIT_SECONDS.
-
-        The future is usually done by then, so that the request can join the current engine step. It may still be pending, for
-        example if the sidecar must first fetch cached blocks from a slower tier.
-        """
-        with tracing.resume(owner):
-            request = Acquire(owner, tuple(keys), blocks, namespace, skip_peer_fetch=skip_peer_fetch)
-            future = self._submit(self._attachment.ask(api.ACQUIRE, request))
-        wait((future,), _STEP_WAIT_SECONDS)
-        return future
-
-    def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
-        return self._submit(self._attachment.ask(api.EXTEND, Extend(owner, blocks))).result()
-
-    def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey]) -> None:
-        self._submit(self._attachment.ask(api.SEAL, Seal(owner, tuple(blocks), tuple(keys)))).result()
-
-    def release(self, owner: OwnerId) -> None:
-        self._submit(self._attachment.release(owner)).result()
-
-    def _submit(self, call: Coroutine[Any, Any, R]) -> Future[R]:
-        if self._loop.is_closed():
-            call.close()
-            where = Where(stage=Stage.ATTACH)
-            raise PeerUnavailableError("the worker is stopping", where=where, why="shutdown was requested", hint="Retry.")
-        return asyncio.run_coroutine_threadsafe(call, self._loop)
-
-
-def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple[Arena, Doorbell]:
-    """Map the sidecar's shared KV memory (the arena) and its queue for page notifications (the doorbell).
-
-    Blocks for up to ``timeout`` seconds. Raises KvferryError if either cannot be obtained or mapped.
-    """
-    memory = attach_arena(socket_dir / "memory.sock", attached.arena_bytes, attached.attachment, timeout)
+    arena = attach_arena(socket_dir / "memory.sock", attached.arena_bytes, attached.attachment, timeout)
     if attached.membership:
-        arena_locks.claim(memory.arena.fd, attached.membership)
-    where = Where(stage=Stage.ATTACH, peer=str(attached.address))
-    try:
-        return memory.arena, Doorbell(memory.ring_fd, memory.event_fd)
-    except (OSError, ValueError) as error:
-        memory.arena.close()
-        if isinstance(error, OSError):
-            raise MemoryUnavailableError("the sidecar's doorbell cannot be mapped", where=where, why=str(error)) from error
-        hint = "Check that both run the same kvferry version."
-        raise ProtocolError("the sidecar's doorbell cannot be used", where=where, why=str(error), hint=hint) from error
-    finally:
-        os.close(memory.ring_fd)
-        os.close(memory.event_fd)
+        arena_locks.claim(arena.fd, attached.membership)
+    return arena
 
 
 async def request_pool(socket_dir: Path, method: rpc.Rpc[Any, R], request: object) -> R:
@@ -256,7 +176,7 @@ class Session(ABC):
     Subclasses start and stop using the sidecar's shared memory in :meth:`on_attached` and :meth:`on_lost`.
     """
 
-    # Whether RPCs to a store pool use kvferry's faster Unix socket protocol instead of gRPC. Hand-off pools always prefer it.
+    # Whether RPCs to a store pool use kvferry's faster Unix socket protocol instead of gRPC.
     _wants_framed = False
 
     def __init__(self) -> None:
@@ -354,8 +274,7 @@ async def keep_attached(
         attached: Called with each new session.
         detached: Called when a session has ended and its channel is closed. Reconnection waits until it returns.
         locate: Called with ``socket_dir`` before each attempt. Returns the directory of the pool to attach to.
-        wants_framed: Make RPCs to a store pool over kvferry's faster Unix socket protocol instead of gRPC. RPCs to a hand-off
-            pool always use that protocol.
+        wants_framed: Make RPCs to a store pool over kvferry's faster Unix socket protocol instead of gRPC.
 
     Raises:
         KvferryError: The sidecar rejected the worker permanently, for example because its pool is too small.
@@ -368,7 +287,7 @@ async def keep_attached(
     while True:
         try:
             pool_dir = await locate(socket_dir) if locate else socket_dir
-            await _attach_once(pool_dir, worker, attached, detached, wants_framed=wants_framed or worker.gives_blocks)
+            await _attach_once(pool_dir, worker, attached, detached, wants_framed=wants_framed)
         except OverloadedError:
             taken_since = taken_since if taken_since is not None else loop.time()
             if loop.time() - taken_since > _STILL_TAKEN_SECONDS:
@@ -434,14 +353,14 @@ async def _attach_once(
         first = await anext(responses)
         framed = await FramedChannel.try_connect(socket_dir) if wants_framed else None
         try:
-            arena, doorbell = await asyncio.to_thread(attach_memory, socket_dir, first, _CALL_SECONDS)
+            arena = await asyncio.to_thread(attach_memory, socket_dir, first, _CALL_SECONDS)
         except MemoryUnavailableError as error:
             # Retry, because a local shortage of descriptors or address space may be temporary.
             log.warning("cannot map the sidecar's memory, retrying: %s", error)
             raise PeerUnavailableError(error.what, where=error.where, why=error.why) from error
         if worker.gives_blocks:
             await _take_over(arena, peer)
-        await attached(Attachment(first, arena, doorbell, channel, framed=framed))
+        await attached(Attachment(first, arena, channel, framed=framed))
         log.info("attached to %s: %d blocks of %d tokens", first.address, first.layout.blocks, first.layout.block_tokens)
         why = "the sidecar closed the stream"
         try:

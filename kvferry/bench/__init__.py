@@ -1,6 +1,6 @@
 """The benchmarks behind ``kvferry bench``, one subpackage each.
 
-A subpackage has its options in ``config`` and its entry point in ``command.run``. The doorbell microbenchmark has no command.
+A subpackage has its options in ``config`` and its entry point in ``command.run``.
 
 A *contender* is one of the systems or configurations that a benchmark compares. Read ``transfer/command.py`` first.
 """

@@ -6,7 +6,6 @@ This package holds its C++ sources and loads it. Each owner has a module that ex
 Sources                                   Job                                                 Exposed by
 ========================================  ==================================================  ===============================
 ``endpoint``, ``shm``, ``tcp``, ``rdma``  Move KV over links, on the threads of ``common``    ``kvferry.transfer.native``
-``doorbell``                              The ring between an engine and its sidecar          ``kvferry.transfer.native``
 ``pool``                                  Per-block state, values and the directory's entries ``kvferry.kvstore.native_pool``
 ``relay``                                 Forward streams from engines to clients             ``kvferry.router.native``
 ``prompts``                               Scan JSON bodies, and compare their prompts         ``kvferry.router.native``

@@ -205,45 +205,6 @@ def create_ring(sq_bytes: int = ..., cq_entries: int = 4096) -> tuple[int, int, 
         The queues' memfd, the eventfd that wakes the peer and the eventfd that wakes the initiator. The caller closes them.
     """
 
-def create_doorbell(capacity: int = ...) -> tuple[int, int]:
-    """Create the shared-memory ring through which an engine tells its sidecar that KV pages are ready.
-
-    The ring holds ``capacity`` messages. Returns its memfd and eventfd, which the caller must close.
-
-    Raises:
-        ValueError: ``capacity`` is not a power of two up to 2**24.
-        OSError: The memory or a descriptor could not be allocated.
-    """
-
-class Doorbell:
-    """One end of the shared-memory ring through which an engine tells its sidecar that KV pages are ready.
-
-    The ring has a single producer and a single consumer. The caller must still close ``ring_fd`` and ``event_fd``.
-
-    Raises:
-        ValueError: ``ring_fd`` is not a sealed memfd that holds a ring of this version.
-    """
-
-    def __init__(self, ring_fd: int, event_fd: int) -> None: ...
-    @property
-    def capacity(self) -> int:
-        """The maximum number of announcements that the ring holds."""
-
-    def ring(self, push: int, first_layer: int, layers: int, first_token: int, tokens: int, kind: int) -> bool:
-        """Announce to the consumer that some layers and tokens are ready, without blocking. Return False if the ring is full."""
-
-    def drain(self, seconds: float) -> bytes:
-        """Consume and return the engine's notifications of ready KV pages, in order and 32 bytes each.
-
-        Wait up to ``seconds`` if there are none.
-
-        Raises:
-            RuntimeError: The engine has corrupted the write position of the shared ring buffer, which is then unusable.
-        """
-
-    def wake(self) -> None:
-        """Interrupt the current or next wait in :meth:`drain`. Any thread of the consumer process may call this."""
-
 def copy(dst: _Bytes, src: _Bytes, dst_offsets: _Offsets, src_offsets: _Offsets, lengths: _Offsets, threads: int = 1) -> None:
     """Copy extents between two one-dimensional uint8 arrays.
 

@@ -291,7 +291,7 @@ class Sidecar:
             services = PoolServices(node, directory, SystemRandom(), self._connector.send_pull)
             if purpose.holds_kv:
                 services.on_attach = partial(self._refusals.record, name)
-            pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
+            pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.state, node.mappings), services.run])
             if purpose.caches_kv and isinstance(node, CachePool):
                 self._ordering.add_pool(node.gate)
                 pool.loops.append(FreeMemory(node.state, self._order, node.leftovers).run)

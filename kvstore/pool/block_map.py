@@ -6,7 +6,6 @@ The encoding is that of BlockMap in admin.proto. Pure (no I/O).
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -21,7 +20,7 @@ from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.holds import Block
 from kvferry.stored import MapBlocks, TierMap
-from kvferry.types import PROBE_PREFIX, BlockState
+from kvferry.types import BlockState
 
 S = TypeVar("S")
 
@@ -34,9 +33,6 @@ Its cost is thus independent of the tier's size.
 DEFAULT_CELLS = 256
 _SAMPLES_PER_CELL = 8
 _UNKNOWN = 255
-# The router sends each of its synthetic probe requests in a new namespace. This pattern matches those, so that the dashboard does
-# not list them as tenants.
-_PROBE_NAMESPACE = re.compile(PROBE_PREFIX + "[0-9a-f]{32}")
 
 
 class CellState(IntEnum):
@@ -156,7 +152,7 @@ def _find_dominant_tenants(
     namespaces: Sequence[Namespace | None], cells: npt.NDArray[np.intp], is_used: npt.NDArray[np.bool_]
 ) -> tuple[tuple[str, ...], bytes]:
     """Return the tenants that own the most slots in some cell of the block map, and each cell's index into that list."""
-    tenant_of = {each: get_tenant(each) for each in set(namespaces) if each is not None and not _PROBE_NAMESPACE.fullmatch(each)}
+    tenant_of = {each: get_tenant(each) for each in set(namespaces) if each is not None}
     names = sorted(set(tenant_of.values()))[:_UNKNOWN]
     index_of = {name: index for index, name in enumerate(names)}
     codes: dict[Namespace | None, int] = {each: index_of.get(tenant, _UNKNOWN) for each, tenant in tenant_of.items()}

@@ -30,10 +30,8 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "DaemonService/ListPrompts": (_ADMIN, _ROUTER),
     "DaemonService/LocateBlocks": (_ADMIN, _ROUTER),
     "DaemonService/MapBlocks": (_ADMIN, _ROUTER),
-    "DaemonService/OpenGrant": (_ROUTER,),
     "DaemonService/PinPrompt": (_ADMIN, _ROUTER, _SIDECAR),  # A draining sidecar passes its pins on.
     "DaemonService/Prefetch": (_ROUTER,),
-    "DaemonService/RevokeGrant": (_ROUTER,),
     "DaemonService/SyncOrder": (_SIDECAR,),
     "DaemonService/DropValues": (_SIDECAR,),
     "DirectoryService/Announce": (_SIDECAR,),

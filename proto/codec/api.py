@@ -10,7 +10,7 @@ from kvferry import control
 from kvferry.common.protocol.generation import WorkerLoad
 from kvferry.common.protocol.pool_lists import ListPools, PoolList
 from kvferry.errors import Stage
-from kvferry.handoff import HandoffReport, Ticket
+from kvferry.handoff import HandoffReport
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import Holder, InventoryDigest, Replica
 from kvferry.kvstore.order.messages import Erasure, RecentErase, RemovedValues
@@ -28,7 +28,6 @@ __all__ = [
     "ANNOUNCE",
     "ATTACH",
     "AWAIT_EVICTIONS",
-    "AWAIT_GRANT",
     "AWAIT_START",
     "COMMIT",
     "COPY_PROMPT",
@@ -36,7 +35,6 @@ __all__ = [
     "DELETE_BLOCKS",
     "DRAIN",
     "EVICT_PROMPT",
-    "EXTEND",
     "FETCH_BLOCKS",
     "FIND_BLOCKS",
     "GET_HANDOFF",
@@ -52,18 +50,15 @@ __all__ = [
     "LOCATE_CHANNEL",
     "LOCATE_POOLS",
     "MAP_BLOCKS",
-    "OPEN_GRANT",
     "OPEN_POOL",
     "OPEN_RANK",
     "PIN_PROMPT",
     "PREFETCH",
     "PROBE_BLOCKS",
-    "PUSH",
     "RELEASE",
     "REPORT_INVENTORY",
     "RESERVE",
     "RESERVE_PART",
-    "REVOKE_GRANT",
     "SEAL",
     "WITHDRAW",
 ]
@@ -88,8 +83,6 @@ def _define(
     return Rpc(service.full_name, name, request, response, stage, method.server_streaming, method.client_streaming)
 
 
-OPEN_GRANT = _define(_DAEMON, "OpenGrant", messages.OPEN_GRANT, Ticket, Stage.GRANT)
-REVOKE_GRANT = _define(_DAEMON, "RevokeGrant", control.RevokeGrant, control.Empty, Stage.GRANT)
 GET_STATUS = _define(_DAEMON, "GetStatus", control.Empty, NodeStatus)
 LIST_POOLS = _define(_DAEMON, "ListPools", ListPools, PoolList)
 GET_LOOKUPS = _define(_DAEMON, "GetLookups", RequestId, tuple[Lookup, ...])
@@ -111,11 +104,8 @@ LIST_ERASES = _define(_DAEMON, "ListErases", control.Empty, tuple[RecentErase, .
 OPEN_RANK = _define(_ATTACHMENT, "OpenRank", messages.OPEN_RANK, control.RankPools, Stage.ATTACH)
 ATTACH = _define(_ATTACHMENT, "Attach", messages.ATTACH, control.Attached, Stage.ATTACH)
 ACQUIRE = _define(_ATTACHMENT, "Acquire", messages.ACQUIRE, control.Acquired)
-EXTEND = _define(_ATTACHMENT, "Extend", messages.EXTEND, tuple[BlockId, ...])
 SEAL = _define(_ATTACHMENT, "Seal", messages.SEAL, control.Empty)
 RELEASE = _define(_ATTACHMENT, "Release", OwnerId, control.Empty)
-AWAIT_GRANT = _define(_ATTACHMENT, "AwaitGrant", control.AwaitGrant, tuple[BlockId, ...], Stage.HANDOFF)
-PUSH = _define(_ATTACHMENT, "Push", messages.PUSH, HandoffReport, Stage.HANDOFF)
 AWAIT_EVICTIONS = _define(_ATTACHMENT, "AwaitEvictions", control.Empty, tuple[BlockKey, ...])
 OPEN_POOL = _define(_ATTACHMENT, "OpenPool", messages.OPEN_POOL, control.OpenedPool, Stage.ATTACH)
 LEASE = _define(_ATTACHMENT, "Lease", messages.LEASE, tuple[BlockId, ...])

@@ -4,8 +4,8 @@ A call through grpc.aio costs both ends about a millisecond of CPU time, as much
 are the same. A frame is a header (payload size, call number, tag) and a message. A request's tag is its method's key in
 ``_METHODS``, and any other tag is a ``_Tag``. Call number 0 gets no response. Handlers start in the order of their requests.
 
-A hand-off request begins with its timeout and metadata, and is cancelled with its caller. A store call is cancelled only by
-disconnecting. There are no keepalives, so close a channel when the attachment that it belongs to ends.
+A request of ``_CONTEXT_METHODS`` begins with its timeout and metadata, and is cancelled with its caller. Any other is cancelled
+only by disconnecting. There are no keepalives, so close a channel when the attachment that it belongs to ends.
 """
 
 from __future__ import annotations
@@ -55,7 +55,6 @@ A = TypeVar("A")
 _SOCKET_NAME = "calls.sock"
 # A peer disconnects at a tag that it does not know.
 _STORE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {0: api.LEASE, 1: api.RESERVE, 2: api.COMMIT, 3: api.RELEASE}
-_HANDOFF_METHODS: dict[int, rpc.Rpc[Any, Any]] = {5: api.PUSH}
 # An attachment calls these by gRPC, except for ProbeBlocks. The index of a vLLM store has its own connection for them.
 _INDEX_METHODS: dict[int, rpc.Rpc[Any, Any]] = {8: api.ACQUIRE, 9: api.SEAL, 10: api.PROBE_BLOCKS, 11: api.AWAIT_EVICTIONS}
 _BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {
@@ -69,7 +68,7 @@ _BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {
 _REMOVAL_METHODS: dict[int, rpc.Rpc[Any, Any]] = {17: api.REMOVE_VALUES}
 _DELETE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {15: api.DELETE_BLOCKS}
 # Calls of these methods carry a timeout and metadata, and can be cancelled.
-_CONTEXT_METHODS = _HANDOFF_METHODS | _INDEX_METHODS | _DELETE_METHODS
+_CONTEXT_METHODS = _INDEX_METHODS | _DELETE_METHODS
 _METHODS = _STORE_METHODS | _BATCH_METHODS | _REMOVAL_METHODS | _CONTEXT_METHODS
 _TAGS = {method.method: tag for tag, method in _METHODS.items()}
 _HEADER = struct.Struct("<IQB")
@@ -103,7 +102,7 @@ def has_tag(method: rpc.Rpc[Any, Any]) -> bool:
 
 
 class _Context:
-    """Decodes a hand-off request, and provides the part of gRPC's ServicerContext that handlers use."""
+    """Decodes a request's timeout and metadata, and provides the part of gRPC's ServicerContext that handlers use."""
 
     def __init__(self, payload: bytes) -> None:
         try:

@@ -111,16 +111,6 @@ _SHARD = derive(daemon_pb2.ShardFormat, ShardFormat)
 _RANK_POOL = derive(worker_pb2.RankPool, RankPool)
 
 # DaemonService
-OPEN_GRANT = derive(
-    daemon_pb2.OpenGrantRequest,
-    control.OpenGrant,
-    (
-        lambda m: m.request and m.tokens and m.timeout_seconds > 0,
-        "a grant needs a request ID, at least one token and a positive timeout",
-    ),
-    request=read_name,
-    namespace=read_name,
-)
 DRAIN = derive(
     daemon_pb2.DrainRequest, control.Drain, (lambda m: m.timeout_seconds >= 0, "the drain timeout must not be negative")
 )
@@ -152,14 +142,12 @@ OPEN_RANK = derive(
 )
 ATTACH = Wire(daemon_pb2.AttachRequest, _write_attach, _read_attach)
 ACQUIRE = derive(daemon_pb2.AcquireRequest, control.Acquire, _HAS_OWNER, retention_seconds=read_retention)
-EXTEND = derive(daemon_pb2.ExtendRequest, control.Extend, _HAS_OWNER)
 SEAL = derive(
     daemon_pb2.SealRequest,
     control.Seal,
     (lambda m: len(m.blocks) == len(m.keys), "the numbers of blocks and keys must be equal"),
     _HAS_OWNER,
 )
-PUSH = derive(daemon_pb2.PushRequest, control.PushOpen, _HAS_OWNER)
 OPEN_POOL = derive(
     daemon_pb2.OpenPoolRequest,
     control.OpenPool,

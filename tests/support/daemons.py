@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import os
 import signal
 import subprocess
@@ -20,9 +19,8 @@ import numpy.typing as npt
 
 from kvferry.clock import SystemClock
 from kvferry.config import DaemonConfig, PathPolicy
-from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Empty, OpenGrant, PushOpen, RevokeGrant, Seal
+from kvferry.control import Acquire, Acquired, Attached, Empty, Seal
 from kvferry.errors import OverloadedError
-from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.arena import Arena
 from kvferry.kvstore.daemon.cache.pool import CachePool
@@ -35,9 +33,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.tls import SecureChannel
 from kvferry.router.main import DirectoryService
 from kvferry.security import get_credentials
-from kvferry.transfer.native import Doorbell
-from kvferry.transfer.send.doorbell import Kind
-from kvferry.types import BlockId, OwnerId, RequestId, Role
+from kvferry.types import BlockId, OwnerId, Role
 from kvferry.workers.attachment import attach_memory
 from tests.support.credentials import join_local_fleet
 from tests.support.preloading import preload_sidecar
@@ -47,8 +43,6 @@ T = TypeVar("T")
 LAYOUT = Layout(layers=3, tensors=2, heads=2, head_dim=8, dtype=DType.FLOAT32, block_tokens=4)
 FINGERPRINT = Fingerprint("tiny", "r1", "float32")
 CALL_SECONDS = 90.0
-_SET = asyncio.Event()
-_SET.set()
 ROOT = FilePath(__file__).parents[2]
 
 
@@ -117,16 +111,6 @@ class Control:
         channel = _connect(target or self.info.control)
         self._channels.append(channel)
         return channel
-
-    async def open_grant(
-        self, request: str, tokens: int, keys: Sequence[BlockKey] = (), seconds: float = 10.0, target: str = ""
-    ) -> Ticket:
-        wanted = OpenGrant(RequestId(request), tokens, tuple(keys), seconds)
-        return await rpc.call(self.channel(target), api.OPEN_GRANT, wanted, CALL_SECONDS, self.name)
-
-    async def revoke(self, ticket: Ticket) -> None:
-        wanted = RevokeGrant(ticket.grant.grant, ticket.grant.epoch, "the test says so")
-        await rpc.call(self.channel(), api.REVOKE_GRANT, wanted, CALL_SECONDS, self.name)
 
     async def status(self) -> NodeStatus:
         return await self.ask(api.GET_STATUS, Empty())
@@ -264,10 +248,8 @@ class Worker:
         self._info = info
         self._patience_seconds = patience_seconds
         self._socket_dir = socket_dir
-        self._pushes = itertools.count(1)
         self.attached: Attached
         self.arena: Arena
-        self.doorbell: Doorbell
 
     async def __aenter__(self) -> Self:
         try:
@@ -275,7 +257,7 @@ class Worker:
         except BaseException:
             await self._channel.close()
             raise
-        self.arena, self.doorbell = await asyncio.to_thread(attach_memory, self._socket_dir, self.attached, CALL_SECONDS)
+        self.arena = await asyncio.to_thread(attach_memory, self._socket_dir, self.attached, CALL_SECONDS)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -318,46 +300,6 @@ class Worker:
 
     async def release(self, owner: OwnerId) -> None:
         await self.call(api.RELEASE, owner)
-
-    async def await_grant(self, ticket: Ticket) -> tuple[BlockId, ...]:
-        found: tuple[BlockId, ...] = await self.call(api.AWAIT_GRANT, AwaitGrant(ticket.grant.grant, ticket.grant.epoch))
-        return found
-
-    async def push(
-        self,
-        owner: OwnerId,
-        ticket: Ticket,
-        spans: Sequence[PagesReady],
-        hold: asyncio.Event | None = None,
-        held: Sequence[PagesReady] = (),
-        seconds: float = CALL_SECONDS,
-    ) -> HandoffReport:
-        """Announce ``spans``, then ``held`` and the end; with ``hold`` these two wait until that is set."""
-        number = next(self._pushes)
-        call = asyncio.create_task(self.call(api.PUSH, PushOpen(number, owner, ticket), seconds))
-        self._announce(number, spans)
-        waiting = asyncio.create_task((hold or _SET).wait())
-        try:
-            await asyncio.wait((call, waiting), return_when=asyncio.FIRST_COMPLETED)
-            self._announce(number, held)
-            assert self.doorbell.ring(number, 0, 0, 0, 0, Kind.LAST)
-            report: HandoffReport = await call
-            return report
-        finally:
-            waiting.cancel()
-            call.cancel()
-
-    def _announce(self, push: int, spans: Sequence[PagesReady]) -> None:
-        for span in spans:
-            assert self.doorbell.ring(push, span.first_layer, span.layers, span.first_token, span.tokens, Kind.PAGES)
-
-    def layer_by_layer(self, tokens: int, chunk: int) -> list[PagesReady]:
-        """What an engine announces: each layer of each chunk."""
-        return [
-            PagesReady(layer, 1, start, min(chunk, tokens - start))
-            for start in range(0, tokens, chunk)
-            for layer in range(self.layout.layers)
-        ]
 
 
 async def all_free(daemon: Control) -> bool:

@@ -136,11 +136,6 @@ class GrantTable:
         """Return the state of a grant (a peer's permission to write given blocks) that has not ended yet."""
         return self._find(grant, epoch).state
 
-    def is_untouched(self, grant: GrantId, epoch: Epoch) -> bool:
-        """Return whether the incoming transfer ``grant`` is still waiting for its first KV page."""
-        entry = self._find(grant, epoch)
-        return entry.state is GrantState.GRANTED and not entry.arrivals.has_pages
-
     def count_missing(self, grant: GrantId) -> int:
         """Return how many rows and checksums of a transfer have yet to arrive, or 0 if it is unknown."""
         entry = self._entries.get(grant)

@@ -12,7 +12,6 @@ from __future__ import annotations
 from kvferry.native._core import (
     BlockPattern,
     BlockRuns,
-    Doorbell,
     Endpoint,
     Hasher,
     HashWorkers,
@@ -23,7 +22,6 @@ from kvferry.native._core import (
     checksums,
     copy,
     copy_and_hash,
-    create_doorbell,
     create_ring,
     expect_window,
     open_block_window,
@@ -36,7 +34,6 @@ from kvferry.native.status import EndpointEvent, EventKind, Status, TrafficNumbe
 __all__ = [
     "BlockPattern",
     "BlockRuns",
-    "Doorbell",
     "Endpoint",
     "EndpointEvent",
     "EventKind",
@@ -52,7 +49,6 @@ __all__ = [
     "checksums",
     "copy",
     "copy_and_hash",
-    "create_doorbell",
     "create_ring",
     "expect_window",
     "open_block_window",

@@ -7,5 +7,4 @@ A *link* is the connection to one peer sidecar. It multiplexes *hand-offs*, and 
 - ``block_sends`` is a shortcut for pages that fit into one frame. ``checksum_sender`` sends the checksums of either kind.
 - ``transmitter`` submits frames. ``scheduler`` and ``fair_queue`` choose the next one and ``frame_size`` sizes it, within the
   sidecar-wide limits of ``credit`` and ``rate_limit``.
-- ``doorbell`` has the records through which an engine reports that pages are ready.
 """

@@ -23,7 +23,6 @@ NB_MODULE(_core, m) {
 
     bind_buffers(m);
     bind_benchmarks(m);
-    bind_doorbell(m);
     bind_relay(m);
     bind_sockets(m);
     bind_link(m);

@@ -58,7 +58,6 @@ inline void require(bool condition, const char* message) {
 [[gnu::cold]] void bind_blocks(nb::module_& m);
 [[gnu::cold]] void bind_buffers(nb::module_& m);
 [[gnu::cold]] void bind_directory(nb::module_& m);
-[[gnu::cold]] void bind_doorbell(nb::module_& m);
 [[gnu::cold]] void bind_endpoint(nb::module_& m);
 [[gnu::cold]] void bind_link(nb::module_& m);
 [[gnu::cold]] void bind_poller(nb::module_& m);

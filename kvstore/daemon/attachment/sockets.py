@@ -24,6 +24,7 @@ from kvferry.kvstore.daemon.blocks.mappings import Mappings
 from kvferry.kvstore.daemon.handoff.data_port import DataPort, wait_readable
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.progress import PROGRESS_FILE
 from kvferry.transfer.exchange import channel
 from kvferry.transfer.exchange.marks import Marks
@@ -37,12 +38,6 @@ _PEER_CREDENTIALS = struct.Struct("3i")  # SO_PEERCRED returns the peer's pid, u
 _SEND_SECONDS = 1.0
 _HELLO_SECONDS = 5.0
 _PAUSE_SECONDS = 0.2
-
-AttachedDoorbell = Callable[[], tuple[int, tuple[int, int]] | None]
-"""A callback that returns the attached worker's session number and doorbell file descriptors, or None without a worker.
-
-The doorbell is the shared-memory ring in which the worker reports the KV pages that it has written.
-"""
 
 
 class SocketDir:
@@ -165,36 +160,35 @@ class _Listener:
 
 
 class MemorySocket(_Listener):
-    """Serves memory.sock, which passes a worker the file descriptors of the pool's shared memory and of its doorbell.
+    """Serves memory.sock, which passes a worker the file descriptor of the pool's shared memory.
 
-    The doorbell is the shared-memory ring in which the worker reports the KV pages that it has written. Only processes of the
-    sidecar's own user and of root are served.
+    Only processes of the sidecar's own user and of root are served.
     """
 
     def __init__(self, path: Path, arena: Arena) -> None:
         super().__init__(path, socket.SOCK_STREAM)
         self.arena = arena
 
-    async def run(self, doorbell: AttachedDoorbell, mappings: Mappings | None = None) -> None:
+    async def run(self, state: PoolState, mappings: Mappings | None = None) -> None:
         """Serve connections until cancelled. They are closed without a response while no worker is attached."""
-        await self._accept_all(partial(self._respond, doorbell, mappings))
+        await self._accept_all(partial(self._respond, state, mappings))
 
-    async def _respond(self, doorbell: AttachedDoorbell, mappings: Mappings | None, client: socket.socket) -> None:
+    async def _respond(self, state: PoolState, mappings: Mappings | None, client: socket.socket) -> None:
         credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
         pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
         # Accept root as well as the sidecar's own user, because the engines' container images run as root.
         if uid not in (os.getuid(), 0):
             log.warning("refused the arena to process %d of user %d; run the engine as this user or as root", pid, uid)
             return
-        attached = doorbell()
-        if attached is None:
+        session = state.session_or_none
+        if session is None:
             log.info("process %d requested the arena while no worker was attached", pid)
             return
         client.settimeout(_SEND_SECONDS)
         with mappings.open(self.arena) if mappings else nullcontext(self.arena.fd) as fd:
             try:
                 # Sending on the event loop is safe, because this 24-byte message never blocks on a new socket.
-                send_arena(client, self.arena, *attached, fd)
+                send_arena(client, self.arena, session.number, fd)
             except OSError as error:
                 log.info("process %d disconnected before receiving the arena: %s", pid, error)
 

@@ -1,7 +1,6 @@
 """Carries out the decisions of the state machine for grants, which are peers' time-limited rights to write given blocks.
 
-It opens and closes memory for peers' writes, keeps a failed grant's blocks from reuse (in quarantine) until no write can land,
-and breaks allocation deadlocks.
+It opens and closes memory for peers' writes, and keeps a failed grant's blocks in quarantine until no write can land.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from random import Random
 from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.bounded import BoundedDict
-from kvferry.errors import ChecksumMismatchError, KvferryError, OutOfBlocksError, Stage, StaleGrantError, Where
+from kvferry.errors import ChecksumMismatchError, KvferryError, StaleGrantError
 from kvferry.handoff import Grant
 from kvferry.kvstore.pool import BlockPool
 from kvferry.layout import Layout
@@ -23,53 +22,12 @@ from kvferry.transfer.grants import CheckPages, CloseWindow, Command, Completed,
 from kvferry.transfer.integrity.checksummer import Checks, ChecksumCallback, RunningChecksums, begin_checksums
 from kvferry.transfer.integrity.checksums import narrow_target
 from kvferry.transfer.receive.windows import WindowOpener, Windows
-from kvferry.types import Epoch, GrantId, OwnerId, decode_owner, request_of
+from kvferry.types import Epoch, GrantId, OwnerId, decode_owner
 
 log = logging.getLogger(__name__)
 
 # Number of failed incoming transfers whose errors are kept for callers that await them late.
 _MAX_FAILURES = 1024
-
-DEADLOCK_SECONDS = 2.0
-"""How long an allocation must keep failing before a deadlock is assumed. Shorter waits are usually ordinary queueing."""
-_LONG_SECONDS = 3 * DEADLOCK_SECONDS
-_ABANDONED_SECONDS = 1.0
-
-
-class DeadlockDetector:
-    """Detects allocation deadlocks between nodes that both prefill and decode, from how long an allocation keeps failing.
-
-    A *grant* reserves blocks for the KV that a peer will send. Two nodes deadlock if each lacks the blocks for a prefill because
-    it has reserved them for the result of the other's prefill. To break that, a node revokes a grant, and the router retries the
-    grant's request.
-
-    A blocked request may not revoke the grant of a request with a lower ID. All nodes follow that rule, so they never abort all
-    requests of a cycle (wound-wait; Rosenkrantz, Stearns and Lewis, 1978). However, an engine does not order its queue by ID, so
-    the request that may revoke a grant can be stuck behind one that may not. After a longer wait, the IDs are therefore ignored.
-    """
-
-    def __init__(self) -> None:
-        self._failures: dict[OwnerId, tuple[float, float]] = {}
-        """For each request that cannot get blocks, the times of its first and latest failed allocation."""
-
-    def refused(self, owner: OwnerId, blocks: int, waiting: Sequence[Grant], usable: int, now: float) -> Grant | None:
-        """Record a failed allocation of ``blocks`` blocks, and return the grant to revoke if a deadlock is suspected, or None.
-
-        A grant reserves blocks for KV that a peer will send. ``waiting`` are the grants that have received no data yet.
-        ``usable`` is the pool's usable capacity in blocks.
-        """
-        self._failures = {other: times for other, times in self._failures.items() if now - times[1] <= _ABANDONED_SECONDS}
-        since, _ = self._failures.get(owner, (now, now))
-        self._failures[owner] = since, now
-        if now - since < DEADLOCK_SECONDS or blocks + sum(len(grant.blocks) for grant in waiting) <= usable:
-            return None
-        if now - since < _LONG_SECONDS:
-            waiting = [grant for grant in waiting if grant.request >= request_of(owner)]
-        return max(waiting, key=lambda grant: len(grant.blocks), default=None)
-
-    def served(self, owner: OwnerId) -> None:
-        """Stop suspecting the request ``owner`` of being deadlocked, because its block allocation has succeeded."""
-        self._failures.pop(owner, None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +116,6 @@ class GrantLedger:
     unadopted: dict[OwnerId, Grant] = field(default_factory=dict)
     failures: dict[GrantId, KvferryError] = field(default_factory=lambda: BoundedDict(_MAX_FAILURES))
     quarantines: Quarantines = field(default_factory=Quarantines)
-    deadlocks: DeadlockDetector = field(default_factory=DeadlockDetector)
     running: dict[GrantId, dict[Layout | None, RunningChecksums | None]] = field(default_factory=dict)
     due: list[tuple[RunningChecksums, ChecksumCallback]] = field(default_factory=list)
     opener: WindowOpener = field(init=False)
@@ -246,39 +203,6 @@ class GrantLedger:
             self.due.append((running, on_done))
         else:
             self.checks.start(grant.blocks, narrow_target(self.layout, source), grant, on_done)
-
-    def require_room_to_prefill(self, owner: OwnerId, blocks: int) -> None:
-        """Raise OutOfBlocksError if several incoming transfers would together reserve more than half of the pool.
-
-        Two nodes whose pools were fully reserved for each other's KV would have no blocks left to prefill it.
-        """
-        waiting = sum(len(grant.blocks) for grant in self.unadopted.values())
-        limit = self.layout.blocks // 2
-        if waiting and waiting + blocks > limit:
-            raise OutOfBlocksError(
-                f"{owner} needs {blocks} blocks",
-                why=f"open grants hold {waiting} blocks, and a node that also runs prefill allows {limit}",
-                hint="Retry when other requests have ended.",
-            )
-
-    def break_deadlock(self, owner: OwnerId, blocks: int, now: float) -> list[GrantId]:
-        """Record a failed block allocation and, if it appears deadlocked, abort an incoming transfer to free its blocks.
-
-        Two nodes deadlock if each cannot prefill because it has reserved its blocks for KV from the other. Only a transfer that
-        has received no data is aborted. Return the IDs of the transfers that have ended, so that the caller can wake the tasks
-        that wait for them.
-        """
-        waiting = [grant for grant in self.unadopted.values() if self.grants.is_untouched(grant.grant, grant.epoch)]
-        victim = self.deadlocks.refused(owner, blocks, waiting, self.pool.usable, now)
-        if victim is None:
-            return []
-        error = OutOfBlocksError(
-            f"grant {victim.grant} was preempted",
-            where=Where(stage=Stage.GRANT),
-            why=f"it had received no data, and {request_of(owner)} is waiting for its blocks",
-            hint="Retry when other requests have ended.",
-        )
-        return self.apply(self.grants.revoke(victim.grant, victim.epoch, error))
 
     def _fail(self, grant: Grant, reason: KvferryError) -> None:
         owner = decode_owner(grant.request)

@@ -147,14 +147,13 @@ class Lookups:
         for source, num_blocks in enumerate((max(0, acquired.cached_blocks - sum(acquired.restored)), *acquired.restored)):
             self.num_hit_blocks[source] += num_blocks
 
-    def sent(self, request: RequestId, namespace: Namespace, nbytes: int) -> None:
-        """Count bytes sent to a peer for a namespace. The router's test requests (probes) are excluded."""
-        if not is_probe(request):
-            self._touch(namespace).sent_bytes += nbytes
+    def sent(self, namespace: Namespace, nbytes: int) -> None:
+        """Count bytes sent to a peer for a namespace."""
+        self._touch(namespace).sent_bytes += nbytes
 
-    def note_write(self, request: RequestId, namespace: Namespace) -> None:
+    def note_write(self, namespace: Namespace) -> None:
         """Make a tenant that stores blocks appear in the usage statistics, even if it never looks any up."""
-        if namespace and not is_probe(request):
+        if namespace:
             self._touch(namespace)
 
     def of(self, request: str) -> tuple[Lookup, ...]:

@@ -18,7 +18,7 @@ import numpy as np
 
 from kvferry.clock import Clock
 from kvferry.common import logs
-from kvferry.control import Acquired, OpenGrant, Receive
+from kvferry.control import Acquired, Receive
 from kvferry.errors import (
     CancelledByCallerError,
     ContextLengthError,
@@ -58,7 +58,6 @@ from kvferry.types import (
     RequestId,
     Verify,
     decode_owner,
-    is_probe,
     prefill_owner,
     request_of,
 )
@@ -84,7 +83,7 @@ class Store:
         settled: Called outside the lock, on any thread, when a grant completes or fails and when a failed grant's blocks are
             freed. Add a grant to :attr:`counted` to also get a call whenever some of its KV arrives.
         verify: Which received blocks to check against the sender's checksums. This requires ``checks``.
-        checks: Computes checksums. If given, the router's test requests are fully verified, whatever ``verify`` says.
+        checks: Computes checksums.
         policy: The eviction policy.
         quotas: Maximum number of blocks per tenant namespace.
         num_usable: The number of leading blocks that have memory, if not all do. :meth:`grow` adds more.
@@ -123,7 +122,6 @@ class Store:
         self._clock = clock
         self._settled = settled
         self._checksum_every = CHECKSUM_EVERY[verify]
-        self._checks = checks
         self._lock = threading.Lock()
         self._pool = BlockPool(layout.blocks, policy, quotas, num_usable=num_usable)
         self.allocator = self._pool
@@ -198,30 +196,15 @@ class Store:
     ) -> Acquired:
         """Reserve ``blocks`` blocks for ``owner``, such as a request: the cached prefix of ``keys``, and then new blocks.
 
-        They stay reserved until they are released. Raises OutOfBlocksError if the pool has no room. If that keeps happening, an
-        incoming transfer that appears deadlocked may be aborted to free its blocks.
+        They stay reserved until they are released. Raises OutOfBlocksError if the pool has no room.
         """
-        done: list[GrantId] = []
-        try:
-            with self._lock:
-                now = self._clock.now()
-                self._require_grown(owner, keys, blocks)
-                try:
-                    acquired = self._pool.acquire(owner, keys, blocks, None, now, namespace, replaces=replaces)
-                except OutOfBlocksError:
-                    self.num_refusals += 1
-                    done = self._ledger.break_deadlock(owner, blocks, now)
-                    raise
-                self._ledger.deadlocks.served(owner)
-                return acquired
-        finally:
-            self._notify(done)
-
-    def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
         with self._lock:
-            self._ledger.require_adopted(owner)
-            self._require_grown(owner, (), blocks)
-            return self._pool.extend(owner, blocks)
+            self._require_grown(owner, keys, blocks)
+            try:
+                return self._pool.acquire(owner, keys, blocks, None, self._clock.now(), namespace, replaces=replaces)
+            except OutOfBlocksError:
+                self.num_refusals += 1
+                raise
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None) -> None:
         """Add the fully written ``blocks``, which are allocated to ``owner``, to the prefix cache under ``keys``.
@@ -430,43 +413,40 @@ class Store:
 
     # The following methods manage grants, which let a peer write blocks.
 
-    def open_grant(self, request: OpenGrant, *, prefills_here: bool = False, counts: bool = True) -> Grant:
-        """Allocate blocks for a whole prompt, and allow one peer to write them until the request's timeout.
+    def open_grant(
+        self, request: RequestId, tokens: int, keys: Sequence[BlockKey], seconds: float, namespace: Namespace = NO_NAMESPACE
+    ) -> Grant:
+        """Allocate blocks for ``tokens`` tokens, and allow one peer to write them for ``seconds``.
 
-        Set ``prefills_here`` if this node also runs prefill. Concurrent incoming transfers are then limited to half of the pool,
-        so that prefill still finds free blocks.
+        The cached prefix of ``keys`` is reused and not written. The eviction policy does not count that as a use.
 
         Raises:
             OutOfBlocksError: The pool has no room.
             ProtocolError: The request already holds blocks.
         """
-        owner = decode_owner(request.request)
+        owner = decode_owner(request)
         with self._lock:
-            if prefills_here:
-                self._ledger.require_room_to_prefill(owner, self.layout.blocks_for(request.tokens))
             now = self._clock.now()
-            deadline = now + min(request.timeout_seconds, _MAX_GRANT_SECONDS)
-            keys = request.keys[: request.tokens // self.layout.block_tokens]
-            blocks = self.layout.blocks_for(request.tokens)
+            deadline = now + min(seconds, _MAX_GRANT_SECONDS)
+            keys = keys[: tokens // self.layout.block_tokens]
+            blocks = self.layout.blocks_for(tokens)
             self._require_grown(owner, keys, blocks)
             try:
-                got = self._pool.acquire(owner, keys, blocks, deadline, now, request.namespace, counts=counts)
+                got = self._pool.acquire(owner, keys, blocks, deadline, now, namespace, counts=False)
             except OutOfBlocksError:
                 self.num_refusals += 1
                 raise
             cached_tokens = got.cached_blocks * self.layout.block_tokens
-            every = self._get_checksum_interval(request.request)
-            grant = Grant(*self._ledger.numbers.next(), request.request, got.blocks, request.tokens, cached_tokens, every)
+            grant = Grant(*self._ledger.numbers.next(), request, got.blocks, tokens, cached_tokens, self._checksum_every)
             done = self._ledger.open(grant, deadline)
         self._notify(done)
         return grant
 
     def draft(self, request: Receive) -> Grant:
         """Return the grant that :meth:`receive` would open. It is not checked yet, and permits no write."""
-        every = self._get_checksum_interval(request.request)
         with self._lock:
             number, epoch = self._ledger.numbers.next()
-        return Grant(number, epoch, request.request, request.blocks, request.tokens, request.cached_tokens, every)
+        return Grant(number, epoch, request.request, request.blocks, request.tokens, request.cached_tokens, self._checksum_every)
 
     def receive(self, request: Receive, draft: Grant | None = None) -> Grant:
         """Open and return a grant, which lets a peer write KV to blocks that the engine has allocated.
@@ -654,13 +634,6 @@ class Store:
         request = request_of(owner)
         stages = {prefill_owner(request): Stage.PREFILL, decode_owner(request): Stage.DECODE}
         return replace(holding, stage=stages.get(owner) if grant is None else Stage.HANDOFF, grant=grant)
-
-    def _get_checksum_interval(self, request: RequestId) -> int:
-        """Return N such that every Nth received block of a request is verified, or 0 for none.
-
-        The router's test requests (probes) verify every block.
-        """
-        return 1 if self._checks is not None and is_probe(request) else self._checksum_every
 
     def _finish_checksums(self) -> None:
         """Verify the checksums of the incoming transfers whose last write has ended.

@@ -14,9 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvferry.common.protocol.restores import RESTORE_SECONDS
-from kvferry.control import Acquire, Acquired, Lease, OpenGrant
-from kvferry.errors import InvalidRequestError, OverloadedError, Stage, Where, WrongRoleError
-from kvferry.handoff import Grant
+from kvferry.control import Acquire, Acquired, Lease
+from kvferry.errors import OverloadedError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
@@ -33,7 +32,7 @@ from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.kvstore.value_heads import Header, read_header
-from kvferry.types import BlockId, OwnerId, decode_owner, is_probe, request_of
+from kvferry.types import BlockId, OwnerId, is_probe, request_of
 
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
@@ -153,31 +152,6 @@ class Leases:
         asyncio.get_running_loop().call_soon(self.links.record, request.owner, request.keys, request.engine_hashes)
         erased_at = self.gate.order.floors.find_cutoff(self.state.generation.store.weights, hash_tenant(request.namespace))
         return replace(acquired, erased_at=erased_at) if erased_at else acquired
-
-    def open_grant(self, request: OpenGrant) -> Grant:
-        """Hold the cached prefix of a prompt that the worker will decode, and let a peer write the rest."""
-        worker = self.state.worker
-        where = Where(stage=Stage.GRANT, peer=str(self.state.address))
-        if not worker.role.decodes:
-            raise WrongRoleError(
-                f"{self.state.address} cannot open grants",
-                where=where,
-                why="its worker only runs prefill",
-                hint="Use a decode instance.",
-            )
-        if request.tokens > worker.context:
-            raise InvalidRequestError(
-                f"a prompt of {request.tokens} tokens is too long",
-                where=where,
-                why=f"the model's context is {worker.context}",
-                field="prompt",
-            )
-        if not self.gate.clear(request.keys, request.namespace):
-            request = replace(request, keys=())
-        self._count_lookup(decode_owner(request.request), request.keys)
-        grant = self.holds.open_grant(request)
-        self.lookups.answered(decode_owner(request.request), request.namespace, request.keys)
-        return grant
 
     def _count_lookup(self, owner: OwnerId, keys: Sequence[BlockKey]) -> None:
         """Count a lookup toward the hit ratios that are predicted for other pool sizes, before its blocks are restored."""

@@ -1,6 +1,6 @@
 """Allocates the blocks that a worker writes, and decides when they enter the cache.
 
-An engine that computes in the pool's own blocks *seals* them and goes on using them. A client that copies blocks into the pool
+vLLM's connector *acquires* a prompt's blocks and *seals* them as the prefill computes them. A client that has the blocks already
 *reserves* and then *commits* them. Only a seal updates the estimate of prefill time per block, from which the sidecar decides
 whether to fetch blocks or let the engine recompute them. Copying is so fast that, if it counted as prefill, fetching from a peer
 would never seem worthwhile.
@@ -16,7 +16,7 @@ from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING
 
-from kvferry.control import Acquire, Acquired, Extend, ReservePart, Seal
+from kvferry.control import Acquire, Acquired, ReservePart, Seal
 from kvferry.errors import ProtocolError, Stage, Where
 from kvferry.keys import KEY_BYTES, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
@@ -36,7 +36,7 @@ from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.kvstore.value_batches import CommitValues, HeldValues, ReserveValues, plan_reservation
 from kvferry.kvstore.value_heads import count_blocks, is_head, read_chains
-from kvferry.types import BlockId, OwnerId, Role, request_of
+from kvferry.types import OwnerId, Role
 
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
@@ -81,7 +81,7 @@ class Writes:
         request = self.deleter.avoid_erased(request)
         reserved = self.state.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         self.holds.retain(request.owner, request.retention_seconds)
-        self.lookups.note_write(request_of(request.owner), request.namespace)
+        self.lookups.note_write(request.namespace)
         self.state.session.on_end(self.pending_writes.worker_left)
         self.pending_writes.begin(request.owner, request.keys, reserved.cached_blocks, is_computed=True)
         return reserved
@@ -97,7 +97,7 @@ class Writes:
         self.members.require(request.owner)
         self.links.note_write_salt(request.key_salt)
         self.gate.clear(request.keys, request.namespace)
-        self.lookups.note_write(request_of(request.owner), request.namespace)
+        self.lookups.note_write(request.namespace)
         return self.joint_writes.reserve(request)
 
     async def commit(self, request: Seal) -> None:
@@ -109,10 +109,6 @@ class Writes:
         self.members.release_soon(request.owner)
         if must_save:
             await self.gate.save_put()
-
-    async def extend(self, request: Extend) -> tuple[BlockId, ...]:
-        await self.prefetcher.make_room((), request.blocks)
-        return self.state.generation.store.extend(request.owner, request.blocks)
 
     async def seal(self, request: Seal) -> None:
         """Cache written blocks. A request without blocks says that the owner's remaining blocks are being copied."""
@@ -218,7 +214,7 @@ class Writes:
         reserved = self.state.generation.store.acquire(request.owner, (), num_blocks, request.namespace)
         self.holds.retain(request.owner, request.retention_seconds)
         self.links.note_write_salt(request.key_salt)
-        self.lookups.note_write(request_of(request.owner), request.namespace)
+        self.lookups.note_write(request.namespace)
         return HeldValues(sizes, reserved.blocks)
 
     def _publish(self, owner: OwnerId, values: dict[BlockKey, tuple[int, _Keys]]) -> bool:

@@ -35,7 +35,7 @@ from kvferry.transfer.transport import TrafficClass
 from kvferry.transfer.transports.tcp_rails import TcpRails
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.selection import rank_route
-from kvferry.types import Path, is_probe
+from kvferry.types import Path
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class LinkService:
         The speed of a background copy is left out: it yields to all other traffic, and so says nothing about the link.
         """
         failed = isinstance(error, _NETWORK_ERRORS)
-        if failed or not (error or traffic is TrafficClass.BACKGROUND or is_probe(report.request)):
+        if failed or not (error or traffic is TrafficClass.BACKGROUND):
             sent = SentTransfer(report.target.node, report.path.value, report.bytes, report.transfer_seconds, failed)
             self._append(self._transfers, sent)
         if failed and self._schedule.trigger(find_sidecar(report.target.node), "", 0.0):

@@ -32,7 +32,6 @@ from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.state import PoolState, WorkerSession
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.transfers.incoming import IncomingTransfers
 from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers, SendObserver
 from kvferry.kvstore.pool import BlockPool, idle
@@ -47,38 +46,9 @@ from kvferry.types import GrantId, NodeAddress, PoolCounts, Role
 log = logging.getLogger(__name__)
 
 _MAX_BLOCKS = (1 << 31) - 2  # The native core numbers blocks with 32-bit integers.
-# How long a closing pool waits for its aborted transfers to end, and for each thread that sends a worker's KV to exit. Those
-# threads never block on a send, so they exit quickly.
-_JOIN_SECONDS = 1.0
+_CLOSE_SECONDS = 1.0  # How long a closing pool waits for its aborted transfers to end.
 
 GenerationFactory = Callable[[Layout, Fingerprint, Callable[[GrantId], None]], PoolGeneration]
-
-
-def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[[DoorbellReader], None]) -> WorkerSession:
-    """Create the session of an engine worker that is attaching to the pool.
-
-    The session has a reader that receives the worker's notifications of newly written KV pages. The callback ``start`` starts
-    that reader. Raises PeerUnavailableError if the host lacks the memory, file descriptors or threads.
-    """
-    loop = asyncio.get_running_loop()
-
-    def on_failure(error: KvferryError) -> None:
-        loop.call_soon_threadsafe(session.end, error)
-
-    reader = DoorbellReader(worker.layout.layers, clock, on_failure)
-    # The reader's thread receives the worker's notifications that KV pages are ready to send. Engines that allocate their own
-    # blocks, such as vLLM, send none unless they use an older kvferry connector. For those engines, start the thread only on
-    # first use.
-    reader.starts_on_use = worker.gives_blocks
-    session = WorkerSession(number, worker, reader, loop.create_future())
-    try:
-        start(reader)
-    except RuntimeError as error:
-        reader.close()
-        what = "cannot start the doorbell thread"
-        where = Where(stage=Stage.ATTACH)
-        raise PeerUnavailableError(what, where=where, why=str(error), hint="Raise the process limit.") from error
-    return session
 
 
 def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> Layout:
@@ -139,7 +109,6 @@ class BasePool:
 
     Attributes:
         new_generation: Creates the block store, sender and receiver for one model and KV layout.
-        start_reader: Starts the thread that reads a worker's notifications that KV pages are ready to send.
         control: The gRPC target of this pool.
         grow: Replaces the arena with one of at least the given size, and returns its size. None if the size is fixed.
         place: Takes a GPU's PCI address. If the arena is on another NUMA node, it returns a variant of ``grow`` that allocates on
@@ -156,7 +125,6 @@ class BasePool:
     arena_bytes: int
     clock: Clock
     new_generation: GenerationFactory
-    start_reader: Callable[[DoorbellReader], None] = DoorbellReader.start
     _: KW_ONLY
     control: str = ""
     grow: Callable[[int], int] | None = None
@@ -196,9 +164,6 @@ class BasePool:
         # happen when enlarging the pool fails, because the old memory is freed before the new is allocated.
         self._may_lack_arena = False
         self._num_sessions = 0
-        # Each worker reports its written KV pages through a shared-memory ring, which a reader thread consumes. These are the
-        # readers of workers that have detached. They stay here until their threads exit, so that closing the pool can join them.
-        self._closed_readers: list[DoorbellReader] = []
 
     def describe(self) -> NodeInfo:
         """Return the entry that announces this pool to routers and peers in the cluster's node directory."""
@@ -222,16 +187,6 @@ class BasePool:
             rails=generation.regions.rails() if generation else (),
         )
 
-    def doorbell(self) -> tuple[int, tuple[int, int]] | None:
-        """Return the worker's session number and its doorbell's file descriptors, or None if no worker is attached.
-
-        The doorbell is the shared-memory ring in which the worker reports the KV pages that it has written.
-        """
-        session = self.state.session_or_none
-        if session is None or session.bells.descriptors is None:
-            return None
-        return session.number, session.bells.descriptors
-
     def require_vacant(self) -> None:
         """Raise OverloadedError if a worker is attached, or PeerUnavailableError if the node is draining."""
         self.lifecycle.require_work(self.address, Stage.ATTACH)
@@ -253,8 +208,8 @@ class BasePool:
         Raises:
             OverloadedError: Another worker is attached.
             MemoryUnavailableError: The pool's memory is too small.
-            PeerUnavailableError: The node is draining, the ring buffer in which the worker reports computed KV cannot be created,
-                or the cache must be cleared while a detached worker can still access its blocks.
+            PeerUnavailableError: The node is draining, or the cache must be cleared while a detached worker can still access its
+                blocks.
         """
         self.require_vacant()
         needed = worker.layout.pool_bytes if self.grow and worker.gives_blocks else self.min_bytes
@@ -262,14 +217,14 @@ class BasePool:
         arranged = _arrange(layout, worker)
         self._num_sessions += 1
         sized = replace(worker, layout=layout)
-        session = self.state.session_or_none = open_session(self._num_sessions, sized, self.clock, self.start_reader)
+        session = WorkerSession(self._num_sessions, sized, asyncio.get_running_loop().create_future())
+        self.state.session_or_none = session
         try:
             await self._prepare_generation(layout, arranged, worker)
             # Check again, because a drain may have started while the pool was being set up.
             self.lifecycle.require_work(self.address, Stage.ATTACH)
         except BaseException:
             self.state.session_or_none = None
-            self._close_reader(session)
             raise
         self.state.last_worker = sized
         self.lifecycle.worker_attached()
@@ -284,7 +239,6 @@ class BasePool:
         self.state.session_or_none = None
         session.close()
         self.lifecycle.worker_left()
-        self._close_reader(session)
         log.info("worker detached: %s", logs.shown(role=session.worker.role.value, target=session.worker.target))
         where = Where(stage=Stage.ATTACH, peer=str(self.address))
         gone = PeerUnavailableError("the worker detached", where=where, why="its attachment to the sidecar ended", hint="Retry.")
@@ -294,23 +248,15 @@ class BasePool:
         self.changed.set()
 
     async def close(self) -> None:
-        """Close the pool's block store and links, and join the threads that read workers' reports of written pages."""
+        """Close the pool's block store and links."""
         if self.state.generation_or_none is not None:
             await asyncio.to_thread(self.state.generation_or_none.close)
         # Wait for aborted outgoing transfers to stop reading the pool's memory. The wait may time out on a transfer that is still
         # connecting to its peer. That is safe, because such a transfer will never start to read.
-        async with move_on_after(_JOIN_SECONDS):
+        async with move_on_after(_CLOSE_SECONDS):
             await self.pushes.quiet()
         self.pushes.close()
-        if self.state.session_or_none is not None:
-            self._close_reader(self.state.session_or_none)
-        for reader in self._closed_readers:
-            await asyncio.to_thread(reader.join, _JOIN_SECONDS)
         self.state.generation_or_none = None
-
-    def _close_reader(self, session: WorkerSession) -> None:
-        session.bells.close()
-        self._closed_readers = [reader for reader in (*self._closed_readers, session.bells) if not reader.join(0.0)]
 
     async def _prepare_generation(self, layout: Layout, arranged: Layout, worker: WorkerInfo) -> None:
         is_reusable = not self.state.is_engine_managed and not worker.gives_blocks

@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection, Sequence
 
 from kvferry.common.supervisor import essential
 from kvferry.common.waiting import wait_for_event
-from kvferry.control import OpenGrant, Receive
+from kvferry.control import Receive
 from kvferry.errors import Stage
 from kvferry.handoff import Grant
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.state import PoolState
-from kvferry.types import BlockId, OwnerId
+from kvferry.types import BlockId, OwnerId, RequestId
 
 # The longest interval between checks for expired transfers and cached blocks. Periodic checks are needed because releasing a
 # block can start its TTL without waking the task that checks.
@@ -37,13 +37,15 @@ class Holds:
         self._sweep_within(request.timeout_seconds)
         return grant
 
-    def open_grant(self, request: OpenGrant, *, counts: bool = True) -> Grant:
-        """Allocate blocks for a prompt, and allow one peer to write them. Raises PeerUnavailableError during a drain."""
+    def open_grant(
+        self, request: RequestId, tokens: int, keys: Sequence[BlockKey], seconds: float, namespace: Namespace = NO_NAMESPACE
+    ) -> Grant:
+        """Do :meth:`Store.open_grant` for a pull. Raises PeerUnavailableError during a drain."""
         state = self._state
-        self._state.lifecycle.require_work(state.address, Stage.GRANT)
+        state.lifecycle.require_work(state.address, Stage.GRANT)
         state.require_allocator(engine=False)
-        grant = state.generation.store.open_grant(request, prefills_here=state.worker.role.prefills, counts=counts)
-        self._sweep_within(request.timeout_seconds)
+        grant = state.generation.store.open_grant(request, tokens, keys, seconds, namespace)
+        self._sweep_within(seconds)
         return grant
 
     def lease(

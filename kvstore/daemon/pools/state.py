@@ -11,7 +11,6 @@ from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Wh
 from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
-from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.kvstore.pool.batch_pins import BatchPins
 from kvferry.node import WorkerInfo
 from kvferry.transfer.engine import Engine
@@ -28,7 +27,6 @@ class WorkerSession:
 
     number: int
     worker: WorkerInfo
-    bells: DoorbellReader
     over: asyncio.Future[None]
     device_engine: Engine | None = None
     """The transfer engine that sends KV straight from the worker's GPU memory, if the worker has shared it for GPUDirect."""

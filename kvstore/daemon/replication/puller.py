@@ -14,7 +14,6 @@ from functools import cached_property, partial
 from itertools import count, pairwise
 from typing import TypeAlias
 
-from kvferry.control import OpenGrant
 from kvferry.errors import OverloadedError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
@@ -144,9 +143,9 @@ class Puller:
         """
         store = self.state.generation.store
         tokens = (len(keys) or num_blocks) * store.layout.block_tokens
-        grant = self.holds.open_grant(OpenGrant(name, tokens, tuple(keys), seconds, namespace), counts=False)
+        grant = self.holds.open_grant(name, tokens, keys, seconds, namespace)
         if keys:
-            self.lookups.note_write(name, namespace)
+            self.lookups.note_write(namespace)
         ticket = Ticket(grant, self._info.address, self._info.endpoint, store.layout, store.fingerprint)
         return Reservation(self.state, self.gate, store, ticket, keys, namespace, is_source_current)
 

@@ -6,8 +6,7 @@ from collections.abc import Awaitable, Coroutine
 from functools import partial
 from random import Random
 
-from kvferry.control import Empty, OpenGrant, Prefetch
-from kvferry.handoff import Ticket
+from kvferry.control import Empty, Prefetch
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.cache.evictions import EvictionFeed
 from kvferry.kvstore.daemon.cache.joint_writes import JointWrites
@@ -79,7 +78,7 @@ class CacheServices:
         )
         self._long_reads = LongReads(self._release)
         self._prefetcher = Prefetcher(self._restorer, state=node.state, prefetches=node.prefetches)
-        self._leases = leases = Leases(
+        leases = Leases(
             state=node.state,
             holds=node.holds,
             members=self.members,
@@ -142,7 +141,6 @@ class CacheServices:
         )
         fetcher = Fetcher(puller=puller, directory=directory, state=node.state, gate=node.gate, links=node.links)
         self.daemon_handlers: rpc.Handlers = [
-            (api.OPEN_GRANT, self._open_grant),
             (api.FETCH_BLOCKS, lambda request, call: fetcher.fetch(request, rpc.get_timeout(call))),
             (api.COPY_PROMPT, lambda request, call: self._replicator.copy_prompt(request, call.peer)),
             (api.PREFETCH, self._prefetch),
@@ -150,7 +148,6 @@ class CacheServices:
         answer_put = partial(value_reads.answer_lookup, is_put=True)
         self.attachment_handlers: rpc.Handlers = [
             (api.ACQUIRE, lambda request, _: leases.acquire(request)),
-            (api.EXTEND, lambda request, _: writes.extend(request)),
             (api.SEAL, lambda request, _: _acknowledge(writes.seal(request))),
             (api.AWAIT_EVICTIONS, lambda *_: evictions.follow()),
             (api.LEASE, lambda request, _: leases.serve(request)),
@@ -200,11 +197,6 @@ class CacheServices:
         self.forget(owner)
         if (generation := self._node.state.generation_or_none) is not None:
             self._node.pushes.release(owner, generation)
-
-    async def _open_grant(self, request: OpenGrant, _: rpc.Call) -> Ticket:
-        grant = self._leases.open_grant(request)
-        store = self._node.state.generation.store
-        return Ticket(grant, self._node.address, self._node.endpoint, store.layout, store.fingerprint)
 
     async def _prefetch(self, request: Prefetch, _: rpc.Call) -> Empty:
         self._prefetcher.submit(request)

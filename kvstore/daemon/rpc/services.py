@@ -12,9 +12,9 @@ from random import Random
 from msgspec import structs
 
 from kvferry.common.waiting import shield
-from kvferry.control import Attached, Empty, PushOpen, RevokeGrant
-from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, ProtocolError, Reason, Stage, Where
-from kvferry.handoff import HandoffReport, Ticket
+from kvferry.control import Attached, Empty
+from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
+from kvferry.handoff import Ticket
 from kvferry.kvstore.daemon.cache.admin import BlocksService
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.handoff.pulls import OnSent, PullAnswer, StorePull
@@ -26,7 +26,7 @@ from kvferry.kvstore.daemon.replication.puller import SendPull
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
 from kvferry.kvstore.daemon.tiers.flush import flush_tiers
 from kvferry.kvstore.directory import Directory
-from kvferry.node import NodeInfo, NodeStatus, Port, WorkerInfo
+from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import make_immediate
 from kvferry.types import OwnerId, Role
@@ -57,19 +57,15 @@ class PoolServices:
     def build_daemon_handlers(self, drain: Drain) -> rpc.Handlers:
         return [
             (api.GET_STATUS, self._get_status),
-            (api.REVOKE_GRANT, self._revoke_grant),
             (api.DRAIN, lambda request, call: drain.ask(request.timeout_seconds, call.peer)),
             *self._build_blocks_service().handlers(),
             *(self._cache.daemon_handlers if self._cache else ()),
         ]
 
     def build_attachment_handlers(self) -> rpc.Handlers:
-        node = self._node
         return [
             (api.ATTACH, self._attach),
             (api.RELEASE, make_immediate(self._release)),
-            (api.AWAIT_GRANT, lambda request, _: node.incoming.await_grant(request.grant, request.epoch)),
-            (api.PUSH, self._push),
             *(self._cache.attachment_handlers if self._cache else ()),
         ]
 
@@ -139,13 +135,6 @@ class PoolServices:
     async def _get_status(self, _: Empty, __: rpc.Call) -> NodeStatus:
         return self._node.status()
 
-    async def _revoke_grant(self, request: RevokeGrant, _: rpc.Call) -> Empty:
-        why = CancelledByCallerError("the router revoked the grant", where=Where(stage=Stage.GRANT), why=request.why)
-        if not self._node.state.generation.store.revoke(request.grant, request.epoch, why):
-            # The transfer has already ended or is unknown. Count that for the metrics, but let the RPC succeed.
-            self._node.refusals.add(Port.CONTROL, Reason.STALE_GRANT)
-        return Empty()
-
     async def _attach(self, worker: WorkerInfo, _: rpc.Call) -> AsyncIterator[Attached]:
         if isinstance(self._node, CachePool) and not worker.gives_blocks and (exchange := self._node.gate.exchange):
             await exchange.wait_until_current(for_values=worker.role is Role.STORE and not worker.pool_order)
@@ -178,14 +167,6 @@ class PoolServices:
             self._cache.forget(owner)
         self._node.pushes.release(owner, self._node.state.generation)
         return Empty()
-
-    async def _push(self, opening: PushOpen, call: rpc.Call) -> HandoffReport:
-        node = self._node
-        session = self._node.state.session
-        node.state.require_allocator(engine=bool(opening.blocks))
-        return await node.pushes.carry(
-            node.state.generation, session.bells, opening, rpc.get_timeout(call), session.device_engine
-        )
 
 
 def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rpc.Handlers:

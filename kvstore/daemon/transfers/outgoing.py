@@ -19,21 +19,18 @@ from weakref import WeakValueDictionary
 from kvferry.clock import Clock
 from kvferry.common import logs, tracing
 from kvferry.common.waiting import shield
-from kvferry.control import PushOpen
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, OverloadedError, ProtocolError, Stage, Where
 from kvferry.handoff import HandoffOutcome, HandoffRecord, HandoffReport, PagesReady, Ticket
-from kvferry.keys import NO_NAMESPACE, Namespace
+from kvferry.keys import Namespace
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration
 from kvferry.kvstore.daemon.threads import in_setup_thread
-from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.node import Holding
 from kvferry.transfer.engine import Engine
-from kvferry.transfer.integrity.checksums import without_checksums
 from kvferry.transfer.plan import Blocks
 from kvferry.transfer.send.block_sends import BlockSend
 from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.transport import TrafficClass
-from kvferry.types import BlockId, NodeAddress, OwnerId, Path, RequestId
+from kvferry.types import BlockId, NodeAddress, OwnerId, Path
 
 log = logging.getLogger(__name__)
 
@@ -168,12 +165,12 @@ class _Transfer:
 class OutgoingTransfers:
     """All outgoing transfers of one pool. Event loop only.
 
-    ``sent`` is called with the request, namespace and byte count of each transfer that ends, and ``on_end`` with its outcome.
+    ``sent`` is called with the namespace and byte count of each transfer that ends, and ``on_end`` with its outcome.
     """
 
     address: NodeAddress
     clock: Clock
-    sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
+    sent: Callable[[Namespace, int], None] = lambda namespace, nbytes: None
     on_end: SendObserver = lambda traffic, report, error: None
     external: set[object] = field(default_factory=set, init=False)
     """The prefill-to-decode transfers in flight that were started outside this class.
@@ -185,35 +182,6 @@ class OutgoingTransfers:
     _ended: deque[tuple[HandoffRecord, float]] = field(default_factory=lambda: deque(maxlen=_MAX_RECORDS))
     _connect_locks: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
     """Serializes connection attempts per peer."""
-
-    async def carry(
-        self, life: PoolGeneration, bells: DoorbellReader, opening: PushOpen, timeout: float, device_engine: Engine | None = None
-    ) -> HandoffReport:
-        """Send KV pages as the worker reports them written, until the peer has acknowledged all.
-
-        Cancellation aborts the hand-off.
-
-        Raises:
-            ProtocolError: The request or one of the worker's reports is invalid.
-            KvferryError: The transfer failed.
-        """
-
-        async def feed(handoff: Handoff) -> None:
-            bells.feed(opening.push, handoff)
-
-        # Create the transfer's page queue first, because the worker may already have reported written pages for it.
-        bells.expect(opening.push, opening.ticket.grant)
-        try:
-            ticket = opening.ticket
-            if opening.from_device:
-                if device_engine is None:
-                    raise ProtocolError("the worker has not exported its device memory", where=Where(stage=Stage.HANDOFF))
-                life = replace(life, engine=device_engine)
-                ticket = without_checksums(ticket)
-            transfer = self._start(life, opening.owner, ticket, timeout, TrafficClass.HANDOFF, opening.blocks, opening.namespace)
-            return await self._run(transfer, feed, opening.prompt_tokens)
-        finally:
-            bells.forget(opening.push)
 
     async def copy(
         self,
@@ -302,9 +270,7 @@ class OutgoingTransfers:
     def close(self) -> None:
         self.deferred.flush()
 
-    async def _run(
-        self, transfer: _Transfer, feed: Callable[[Handoff], Awaitable[None]], prompt_tokens: int = 0
-    ) -> HandoffReport:
+    async def _run(self, transfer: _Transfer, feed: Callable[[Handoff], Awaitable[None]]) -> HandoffReport:
         started = self.clock.now()
         try:
             handoff = await shield(transfer.opening)
@@ -319,31 +285,20 @@ class OutgoingTransfers:
                 transfer, CancelledByCallerError("the sender cancelled the hand-off", where=Where(stage=Stage.HANDOFF))
             )
             raise
-        report = replace(report, tokens=prompt_tokens or report.tokens)
         self._close(transfer, report, None)
         return report
 
     def _start(
-        self,
-        life: PoolGeneration,
-        owner: OwnerId,
-        ticket: Ticket,
-        timeout: float,
-        traffic: TrafficClass,
-        chosen: tuple[BlockId, ...] = (),
-        namespace: Namespace = NO_NAMESPACE,
-        *,
-        is_whole: bool = False,
+        self, life: PoolGeneration, owner: OwnerId, ticket: Ticket, timeout: float, traffic: TrafficClass, *, is_whole: bool
     ) -> _Transfer:
-        """Register an outgoing KV transfer, and start connecting to the receiver.
+        """Register a transfer of the blocks of ``owner``, and start connecting to the receiver.
 
-        By default, it sends the blocks that the sidecar has allocated to ``owner``, such as a request. An engine that allocates
-        its own blocks passes their IDs in ``chosen`` instead. With ``is_whole``, all blocks are ready, and may be sent at once.
+        With ``is_whole``, all blocks are ready, and may be sent at once.
         """
         if owner in self._live:
             raise ProtocolError(f"{owner} already has a hand-off in flight", where=Where(stage=Stage.HANDOFF))
         self._require_room(ticket.target)
-        blocks = chosen or life.store.blocks_of(owner)
+        blocks = life.store.blocks_of(owner)
         needed = life.store.layout.blocks_for(ticket.grant.tokens)
         if len(blocks) < needed:
             raise ProtocolError(
@@ -351,7 +306,7 @@ class OutgoingTransfers:
                 where=Where(stage=Stage.HANDOFF),
                 why=f"it holds {len(blocks)} blocks, and {ticket.grant.tokens} tokens need {needed}",
             )
-        namespace = namespace or life.store.namespace_of(owner)
+        namespace = life.store.namespace_of(owner)
         opening = _send_at_once(life.engine, ticket, blocks, timeout, traffic, namespace) if is_whole else None
         opening = opening or self.open(life.engine, ticket, blocks, timeout, traffic, namespace)
         transfer = self._live[owner] = _Transfer(owner, life, ticket, namespace, traffic, opening)
@@ -459,7 +414,7 @@ class OutgoingTransfers:
         """Add a finished transfer to the history, the metrics, the current trace span and the log."""
         outcome = HandoffOutcome.COMPLETE if error is None else HandoffOutcome.FAILED
         self._ended.append((HandoffRecord(report=report, outcome=outcome, error=error, age_seconds=0.0), self.clock.now()))
-        self.sent(report.request, namespace, report.bytes)
+        self.sent(namespace, report.bytes)
         self.on_end(traffic, report, error)
         if tracing.is_enabled():
             tracing.annotate(target=report.target, path=report.path.value, bytes=report.bytes, slowed_by=report.detail or None)

@@ -13,7 +13,6 @@
 #include <random>
 #include <string_view>
 
-#include "doorbell.hpp"
 #include "endpoint.hpp"
 
 #define REQUIRE(condition) ((condition) ? void() : (fprintf(stderr, "line %d: %s\n", __LINE__, #condition), abort()))
@@ -183,22 +182,7 @@ bool ring_header(Bytes input) try {
     return false;
 }
 
-bool doorbell(Bytes input) try {
-    auto [ring, event] = Doorbell::create(8);
-    Doorbell producer(ring.get(), event.get());
-    REQUIRE(producer.ring({}));
-    corrupt_header(ring.get(), input);
-    Doorbell consumer(ring.get(), event.get());
-    std::vector<Announcement> out(5);
-    size_t count = consumer.drain(out.data(), out.size(), 0);
-    REQUIRE(count <= out.size());
-    for (int i = 0; i < 16; ++i) producer.ring({});
-    return count == 1;
-} catch (const std::exception&) {
-    return false;
-}
-
-constexpr bool (*kParsers[])(Bytes) = {tcp_commands, tcp_replies, shm_commands, shm_replies, ring_header, doorbell, tcp_commands_in_pieces};
+constexpr bool (*kParsers[])(Bytes) = {tcp_commands, tcp_replies, shm_commands, shm_replies, ring_header, tcp_commands_in_pieces};
 
 // Returns one valid input per parser.
 std::vector<std::string> make_seeds() {
@@ -215,7 +199,6 @@ std::vector<std::string> make_seeds() {
         encode(uint64_t{entry.magic_or_size}) + '\x10' + encode(entry) + encode(Extent{0, kGrantOffset, 8}),
         encode(uint64_t{1}) + encode(uint64_t{0}) + ack(1),
         std::string(20, 0),
-        std::string(200, 0),
         '\x06' + encode(write) + extent + payload + encode(refused) + extent + payload,
     };
 }
