@@ -23,7 +23,7 @@ from kvferry.common.children import signal_child
 from kvferry.common.installation import build_module_command
 from kvferry.common.options import environment_of_children, to_arguments
 from kvferry.common.waiting import shield
-from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig, RouterConfig, UpConfig, WorkerConfig
+from kvferry.config import DaemonConfig, RouterConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.progress import extend_wait
 from kvferry.launch.leftovers import end_group, redirect_temp_files
@@ -79,7 +79,8 @@ def processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> li
         for number in range(count):
             node = f"{role.value}-{number}"
             daemon = configure_daemon(config, node, role, run_dir)
-            daemon = replace(daemon, store_bytes=config.pool_bytes, pool_bytes=DEFAULT_POOL_BYTES)
+            # The worker stages its hand-offs in a quarter of its cache's size, and a sidecar allocates its pool at once.
+            daemon = replace(daemon, store_bytes=config.pool_bytes, pool_bytes=-(-config.pool_bytes // 4), grow_pool=True)
             specs.append(ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(daemon))))
             specs.append(_worker_of(config, node, role, block_tokens, run_dir, model_dir))
     return specs

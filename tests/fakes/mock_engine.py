@@ -11,6 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+from safetensors.numpy import save_file
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from kvferry import KVSpec, cli
 from kvferry.common.options import parse
@@ -23,6 +25,22 @@ from kvferry.workers.reference.model import PAGE_TOKENS
 MODULE = "tests.fakes.mock_engine"
 FINGERPRINT = Fingerprint(model="mock", revision="0", dtype="float32", quantization="none", rope="none")
 _NUM_BYTE_TOKENS = 256
+_CHAT_TEMPLATE = "{% for each in messages %}<{{ each.role }}>{{ each.content }}{% endfor %}<assistant>"
+
+
+def write_model(directory, context=4096):
+    """Write the files that the mock worker needs, without importing torch. The tokenizer has one token per byte."""
+    directory.mkdir(parents=True, exist_ok=True)
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE({character: token_id for token_id, character in enumerate(alphabet)}, []))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    tokenizer.save(str(directory / "tokenizer.json"))
+    (directory / "chat_template.jinja").write_text(_CHAT_TEMPLATE)
+    config = {"architectures": ["MockForCausalLM"], "max_position_embeddings": context}
+    (directory / "config.json").write_text(json.dumps(config))
+    save_file({"unused": np.zeros(1)}, directory / "model.safetensors")
+    return directory
 
 
 class MockModel:
@@ -44,12 +62,15 @@ class MockModel:
             offsets = positions % PAGE_TOKENS
             kv[:, :, blocks[chunk.first :], offsets[chunk.first :]] = np.array(chunk.token_ids)[:, None, None]
             after_layer()
-            outputs.append(_sample(kv[:, :, blocks, offsets], chunk.sampling) if chunk.sampling else None)
+            outputs.append(self.sample(kv[:, :, blocks, offsets], chunk.sampling) if chunk.sampling else None)
         return outputs
 
+    def sample(self, kv, sampling):
+        """Return the token that follows ``kv``, which is ``[layers, 2, tokens, heads, head_dim]``."""
+        return build_token(zlib.crc32(kv.tobytes()) % _NUM_BYTE_TOKENS, sampling)
 
-def _sample(kv, sampling):
-    token_id = zlib.crc32(kv.tobytes()) % _NUM_BYTE_TOKENS
+
+def build_token(token_id, sampling):
     if sampling.top_logprobs is None:
         return Token(token_id)
     top = tuple(TokenLogprob((token_id + rank) % _NUM_BYTE_TOKENS, -0.5 - rank) for rank in range(sampling.top_logprobs))

@@ -12,7 +12,7 @@ from contextlib import aclosing, suppress
 
 import msgspec
 
-from kvferry.common.protocol.generation import Order
+from kvferry.common.protocol.generation import Order, SamplingParams
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.workers.client import PagedCache
 from kvferry.workers.reference.engine import Engine
@@ -63,12 +63,12 @@ class Instance:
                 with suppress(KvferryError):  # The blocks must not be freed until the hand-off is done.
                     await outgoing
 
-    async def generate(self, job: Job, order: Order | None, text: TextStream) -> AsyncGenerator[Piece]:
+    async def generate(self, job: Job, order: Order | None, sampling: SamplingParams, text: TextStream) -> AsyncGenerator[Piece]:
         """Yield the job's output. Its KV comes from the order's source, or else is computed here.
 
         A job without an order does not use the store.
         """
-        sequence = Sequence([*job.prompt, *(order.output if order else ())], job.sampling)
+        sequence = Sequence([*job.prompt, *(order.output if order else ())], sampling)
         async with self.engine.allocate(sequence):
             if order and order.source:
                 await self._receive(job, order, sequence)

@@ -20,7 +20,6 @@ class Job:
 
     namespace: Namespace
     prompt: tuple[int, ...]
-    sampling: SamplingParams
     num_cached: int = 0
 
 

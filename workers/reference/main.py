@@ -6,8 +6,8 @@ import asyncio
 import logging
 import signal
 import socket
-from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 from aiohttp import web
@@ -19,7 +19,7 @@ from kvferry.common.listen_errors import explain_listen_failure
 from kvferry.common.listeners import open_listener
 from kvferry.common.protocol.generation import REFERENCE
 from kvferry.config import WorkerConfig, require_reachable
-from kvferry.errors import ConfigError
+from kvferry.errors import ConfigError, MemoryUnavailableError
 from kvferry.security import get_credentials
 from kvferry.security.members import configure_member
 from kvferry.workers import client
@@ -37,6 +37,9 @@ log = logging.getLogger(__name__)
 
 # Open requests get this long after SIGTERM. The router then continues them on another instance.
 _STOP_SECONDS = 0.5
+# Only the end of its connection ends a request that waits, so TCP must notice within a minute that a router's host is gone.
+_KEEPALIVE_SECONDS = 5
+_STORE_SIZE_HINT = "In `kvferry up`, and on a sidecar without --store-bytes, --pool-bytes sizes the store."
 
 
 def load_torch_model(config: WorkerConfig, model_dir: Path) -> Model:
@@ -67,14 +70,21 @@ def run(config: WorkerConfig, load: Callable[[WorkerConfig, Path], Model] = load
     model = load(config, model_dir)
     log.info("loaded %s from %s", model.name, model_dir)
     with suppress(asyncio.CancelledError):
-        asyncio.run(_serve(config, model, model_dir))
+        asyncio.run(_serve_until_signal(config, model, model_dir))
     return 0
 
 
-async def _serve(config: WorkerConfig, model: Model, model_dir: Path) -> None:
+async def _serve_until_signal(config: WorkerConfig, model: Model, model_dir: Path) -> None:
     if task := asyncio.current_task():
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    async with serve(config, model, model_dir):
+        await asyncio.Future()
+
+
+@asynccontextmanager
+async def serve(config: WorkerConfig, model: Model, model_dir: Path) -> AsyncIterator[Instance]:
+    """Wait for the sidecar, and serve requests until the context ends. Raises KvferryError."""
     text = tokenizer.load(model_dir)
     credentials = get_credentials()
     async with AsyncExitStack() as stack:
@@ -83,10 +93,7 @@ async def _serve(config: WorkerConfig, model: Model, model_dir: Path) -> None:
 
         store = PrefixStore(model.spec, config.block_tokens, config.socket_dir)
         stack.push_async_callback(store.shut_down)
-        num_blocks = await store.open() // PAGE_TOKENS  # The engine's own cache is as large as the store.
-        if num_blocks < MIN_SLOTS:
-            what = f"the sidecar's store holds fewer than {MIN_SLOTS * PAGE_TOKENS} tokens"
-            raise ConfigError(what, hint="Give the sidecar a larger --store-bytes, or else --pool-bytes.")
+        num_blocks = await _size_cache(store)
         context = min(model.context, config.context or model.context, num_blocks * PAGE_TOKENS)
         scheduler = Scheduler(num_blocks, config.max_sequences, config.chunk_tokens)
         engine = Engine(model, scheduler)
@@ -107,22 +114,38 @@ async def _serve(config: WorkerConfig, model: Model, model_dir: Path) -> None:
 
         steps = asyncio.create_task(engine.run())
         stack.callback(steps.cancel)
-        application = Server(Instance(engine, cache, store), text, context).create_application()
+        instance = Instance(engine, cache, store)
+        application = Server(instance, text, context).create_application(has_tls=credentials is not None)
         runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=_STOP_SECONDS)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
         await web.SockSite(runner, listener, ssl_context=create_tls_context(credentials) if credentials else None).start()
         log.info("serving on %s: %s", url, logs.shown(cache_tokens=num_blocks * PAGE_TOKENS, context=context))
-        await asyncio.Future()
+        yield instance
+
+
+async def _size_cache(store: PrefixStore) -> int:
+    """Open the store, and return the number of blocks with which the engine's own cache is as large."""
+    try:
+        num_blocks = await store.open() // PAGE_TOKENS
+    except MemoryUnavailableError as error:
+        error.hint = f"{error.hint} {_STORE_SIZE_HINT}"
+        raise
+    if num_blocks < MIN_SLOTS:
+        raise ConfigError(f"the sidecar's store holds fewer than {MIN_SLOTS * PAGE_TOKENS} tokens", hint=_STORE_SIZE_HINT)
+    return num_blocks
 
 
 def _listen(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
     warn_if_local_name(host, "--listen")
     try:
-        return open_listener(host.strip("[]"), int(port))
+        listener = open_listener(host.strip("[]"), int(port))
     except OSError as error:
         raise explain_listen_failure(address, "--listen", str(error)) from error
+    for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+        listener.setsockopt(socket.IPPROTO_TCP, option, _KEEPALIVE_SECONDS)
+    return listener
 
 
 def _choose_address(config: WorkerConfig, listener: socket.socket) -> str:

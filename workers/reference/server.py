@@ -17,11 +17,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from kvferry.common import tracing
-from kvferry.common.protocol.generation import HANDOFF_FAILED, FinishReason, Health, Token
+from kvferry.common.protocol.generation import HANDOFF_FAILED, FinishReason, Health, SamplingParams, Token
 from kvferry.common.protocol.hit_counts import HITS_HEADER, HitCount
 from kvferry.common.protocol.http_errors import HTTP, error_body, error_headers
 from kvferry.common.tokenizer import ModelText
-from kvferry.errors import KvferryError, Reason, UnknownModelError
+from kvferry.errors import ContextLengthError, KvferryError, Reason, UnknownModelError
 from kvferry.security import CredentialSource, PeerRole
 from kvferry.security.roles import Principal
 from kvferry.workers.reference.instance import Instance
@@ -61,8 +61,9 @@ class Server:
         self._text = text
         self._context = context
 
-    def create_application(self) -> web.Application:
-        application = web.Application(middlewares=[_guard], client_max_size=0)  # The router limits the size of bodies.
+    def create_application(self, *, has_tls: bool) -> web.Application:
+        middlewares = [_report_errors, _require_router] if has_tls else [_report_errors]
+        application = web.Application(middlewares=middlewares, client_max_size=0)  # The router limits the size of bodies.
         application.add_routes(
             [
                 web.post("/v1/chat/completions", partial(self._complete, ChatBody)),
@@ -78,25 +79,28 @@ class Server:
         with tracing.start_server(f"POST {request.path}", request.headers, {}):
             body = await asyncio.to_thread(parse_body, schema, await request.read())
             order = body.kvferry
-            prompt = await self._encode(body)
-            job = Job(body.namespace, prompt, sampling(body, len(prompt), self._context))
+            job = Job(body.namespace, await self._encode(body))
+            if order and len(job.prompt) + len(order.output) >= self._context:  # It would wait for blocks forever.
+                raise ContextLengthError(f"the stream has outgrown this instance's context length of {self._context} tokens")
             if order and order.is_prefill:
                 await self._instance.prefill(job, order)
                 return _respond({"id": order.id, "usage": _describe_usage(job, 0)})
-            return await self._generate(request, body, job)
+            return await self._generate(request, body, job, sampling(body, len(job.prompt), self._context))
 
-    async def _generate(self, request: web.Request, body: ChatBody | CompletionBody, job: Job) -> web.StreamResponse:
+    async def _generate(
+        self, request: web.Request, body: ChatBody | CompletionBody, job: Job, params: SamplingParams
+    ) -> web.StreamResponse:
         order = body.kvferry
         is_chat = isinstance(body, ChatBody)
         text = TextStream(self._text.decode, body.stop, () if is_chat else job.prompt[-_NUM_CONTEXT_TOKENS:])
-        has_logprobs = job.sampling.top_logprobs is not None
+        has_logprobs = params.top_logprobs is not None
         id_, created = (order.id, order.created) if order else (secrets.token_hex(12), int(time.time()))
         formatter = ChatReply if is_chat else CompletionReply
         reply = formatter(id_, self._model.name, created, self._text.shown, has_logprobs, body.return_token_ids)
         for token in map(Token, order.output if order else ()):  # Replaying these restores any text that was held back.
             reply.chunk(text.push(token).text, [token], None)
         extra = {"prompt_token_ids": job.prompt} if body.return_token_ids else {}
-        async with aclosing(self._instance.generate(job, order, text)) as pieces:
+        async with aclosing(self._instance.generate(job, order, params, text)) as pieces:
             if body.stream:
                 return await _stream(request, body, job, reply, extra, pieces)
             output = [piece async for piece in pieces]
@@ -154,28 +158,29 @@ async def _stream(
     await response.prepare(request)
 
     async def send(chunk: dict[str, Any]) -> None:
-        await response.write(b"data: %b\n\n" % msgspec.json.encode({**common, **chunk, **extra}))
+        await response.write(b"data: %b\n\n" % msgspec.json.encode({**chunk, **extra}))
         extra.clear()
 
-    if num_tokens:  # The client has the start of this stream.
+    if body.kvferry and body.kvferry.is_resumed:
         extra.clear()
     elif opening := reply.opening():
-        await send(opening)
+        await send(opening | common)
     unsent = []
     try:
         while piece.finish is None:
             unsent.append(piece.token)
             if piece.text:
-                await send(reply.chunk(piece.text, unsent, None))
+                await send(reply.chunk(piece.text, unsent, None) | common)
                 num_tokens += len(unsent)
                 unsent = []
             piece = await anext(pieces)
     except KvferryError as error:
-        await send(error_body(error))
+        # As with vLLM, the router fails over if the event's code is a 5xx status.
+        await send({"error": error_body(error)["error"] | {"code": HTTP[error.reason].status}})
     else:
         # The last token shares a chunk with the finish reason, so that a stream is never cut between the two.
         unsent.append(piece.token)
-        await send(reply.chunk(piece.text, unsent, piece.finish))
+        await send(reply.chunk(piece.text, unsent, piece.finish) | common)
         if include_usage:
             await send({**reply.last_chunk(), "usage": _describe_usage(job, num_tokens + len(unsent))})
     await response.write_eof(b"data: [DONE]\n\n")
@@ -183,11 +188,14 @@ async def _stream(
 
 
 @web.middleware
-async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Check the caller's role, and turn errors into responses."""
+async def _require_router(request: web.Request, handler: Handler) -> web.StreamResponse:
+    Principal.from_certificate(request.get_extra_info("peercert") or {}).require([PeerRole.ROUTER], request.path)
+    return await handler(request)
+
+
+@web.middleware
+async def _report_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
-        if request.secure:
-            Principal.from_certificate(request.get_extra_info("peercert") or {}).require([PeerRole.ROUTER], request.path)
         return await handler(request)
     except ConnectionResetError:  # The router has aborted the request.
         return web.Response(status=499)

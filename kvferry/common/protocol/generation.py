@@ -28,7 +28,8 @@ class Order(msgspec.Struct):
         attempt: Names the hand-off, and the lookup in the store.
         is_prefill: The instance only computes the KV and hands it off.
         source: The address from which the instance receives the KV. Without one, it computes the KV itself.
-        output: After a failover, the tokens that the client has received.
+        is_resumed: After a failover, the client already has the start of the stream.
+        output: The tokens in that start. It has none if it is only a chat's opening.
     """
 
     id: str
@@ -37,6 +38,7 @@ class Order(msgspec.Struct):
     attempt: RequestId
     is_prefill: bool = False
     source: str = ""
+    is_resumed: bool = False
     output: list[int] = []
 
 

@@ -54,7 +54,7 @@ class ReferenceBackend(ProxyBackend[Monitor]):
 
     def resolve_model(self, name: str) -> str:
         """Also accept the hub name or the path that a worker's ``--model`` can have had."""
-        if not name or self.registry.is_known_model(name):
+        if self.registry.is_known_model(name):
             return name
         nodes = [each.instance.node for each in self.monitors.values()]
         workers = [node.engine.worker for node in nodes if node and node.engine]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import time
 from collections.abc import Mapping
 from dataclasses import replace
@@ -31,16 +30,16 @@ from kvferry.types import RequestId
 
 
 class ReferenceRequest(ProxyRequest[ReferenceBackend]):
-    """A request whose ``order`` has what all of its attempts share."""
+    """A request whose ``order`` has what all of its attempts share. With an empty ``id_``, it takes its response's ID."""
 
     dialect = Dialect(COMPLETION_PATHS, {}, omits_ids=True, holds_back_text=False)
 
     def __init__(
         self, id_: str, call: Call, backend: ReferenceBackend, arrived: float, deadline: float, idle_seconds: float
     ) -> None:
-        super().__init__(id_, call, backend, arrived, deadline, idle_seconds)
-        response_id = ("chatcmpl-" if "chat" in call.path else "cmpl-") + secrets.token_hex(12)
-        self.order = Order(response_id, int(time.time()), secrets.randbits(63), RequestId(response_id))
+        response_id = ("chatcmpl-" if "chat" in call.path else "cmpl-") + backend.ids.draw(12)
+        super().__init__(id_ or response_id, call, backend, arrived, deadline, idle_seconds)
+        self.order = Order(response_id, int(time.time()), backend.rng.getrandbits(63), RequestId(response_id))
 
     async def _find_demand(self) -> Demand:
         call = self.call
@@ -84,7 +83,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._backend = request.backend
         name = RequestId(f"{request.order.id}-{request.run.attempts}")
         output = request.list_output() if request.is_resumed else []
-        self._order = structs.replace(request.order, attempt=name, output=output)
+        self._order = structs.replace(request.order, attempt=name, is_resumed=request.is_resumed, output=output)
 
     async def prefill(self) -> None:
         await self._run.emit(steps.DecodeReady())
