@@ -8,59 +8,50 @@ import gc
 from dataclasses import replace
 from pathlib import Path as FilePath
 
-import torch
-
-from kvferry.common.protocol.generation import SamplingParams, Token
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.config import WorkerConfig
-from kvferry.control import PrefillWork
-from kvferry.errors import PeerUnavailableError
 from kvferry.keys import NO_NAMESPACE
-from kvferry.types import RequestId, Role
-from kvferry.workers.attachment import Attachment, keep_attached
+from kvferry.types import Role
 from kvferry.workers.reference import main
-from kvferry.workers.reference.loader import load_model
-from kvferry.workers.reference.paged_attention import ATTENTION
-from kvferry.workers.reference.service import WorkerService
+from kvferry.workers.reference.jobs import Job
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.settings import Settings
+from tests.fakes.mock_engine import write_model
 from tests.support.daemons import LAYOUT, Daemon, directory_server, eventually, worker_info
-from tests.support.tiny_models import tiny_llama
-from tests.workers.reference.engine_rig import Recorder
+from tests.workers.reference.rig import ScriptedModel, serve_alone, wait_for
 
 
-async def test_worker_unmaps_the_shared_memory_of_a_killed_sidecar(tmp_path: FilePath) -> None:
-    path = tiny_llama(tmp_path / "model", 0)
-    model = load_model(path, torch.float32, ATTENTION, 1)
-    config = WorkerConfig(role=Role.PREFILL, socket_dir=tmp_path / "a", block_tokens=4)
-    info = main._describe(config, model, path, "127.0.0.1:1")
-    runner = main._EngineRunner(config, model, info, WorkerService(config.role))
+async def test_worker_unmaps_the_memory_of_a_killed_sidecar_goes_on_generating_and_attaches_again(tmp_path: FilePath) -> None:
+    model = ScriptedModel()
+    prompt = tuple(range(1, 40))
     before = _arenas()
-    changes = asyncio.Queue[int]()
-
-    async def attached(attachment: Attachment) -> None:
-        await runner.attached(attachment)
-        changes.put_nowait(_arenas())
-
-    async def detached(error: PeerUnavailableError) -> None:
-        await runner.detached(error)
-        changes.put_nowait(_arenas())
-
-    async with directory_server(tmp_path / "d"):
+    async with directory_server(tmp_path / "d"), contextlib.AsyncExitStack() as stack:
         daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}", pool_bytes=1 << 20)
-        tie = asyncio.create_task(keep_attached(daemon.socket_dir, info, attached, detached))
-        try:
-            for life in range(2):
-                assert await changes.get() > before
-                await _compute(runner, f"r{life}")
-                daemon.kill()
-                assert await changes.get() <= before
-                daemon.start()
-        finally:
-            tie.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await tie
-            await daemon.close()
-            runner.stop()
+        stack.push_async_callback(daemon.close)
+        config = WorkerConfig(role=Role.BOTH, socket_dir=daemon.socket_dir)
+        instance = await stack.enter_async_context(main.serve(config, model, write_model(tmp_path / "tiny")))
+
+        async def generate() -> tuple[list[int], int]:
+            job = Job(NO_NAMESPACE, prompt)
+            return await serve_alone(instance, job, SamplingParams(60)), job.num_cached
+
+        expected, _ = await generate()
+        assert _arenas() > before
+        model.pause_at = 50
+        running = asyncio.create_task(generate())
+        await wait_for(model.paused.is_set, "the request generates")
+        daemon.kill()
+        await wait_for(lambda: not instance.cache.is_attached and _arenas() <= before, "the memory is unmapped")
+        model.pause_at = None
+        assert await running == (expected, 32)
+        assert await generate() == (expected, 0)
+
+        async def has_store() -> bool:
+            return await generate() == (expected, 32)
+
+        daemon.start()
+        await wait_for(lambda: instance.cache.is_attached, "the worker attaches again")
+        await wait_for(has_store, "the worker uses the new store")
 
 
 async def test_idle_vllm_unmaps_the_arenas_of_lost_sidecars(tmp_path: FilePath) -> None:
@@ -88,20 +79,6 @@ async def test_idle_vllm_unmaps_the_arenas_of_lost_sidecars(tmp_path: FilePath) 
         finally:
             await asyncio.to_thread(agent.close)
             await daemon.close()
-
-
-async def _compute(runner: main._EngineRunner, name: str) -> None:
-    """Have the engine write and read pages."""
-    loop = asyncio.get_running_loop()
-    told = asyncio.Event()
-
-    class Listener(Recorder):
-        def on_token(self, token: Token, cached_tokens: int) -> None:
-            loop.call_soon_threadsafe(told.set)
-
-    assert runner._engine is not None
-    runner._engine.prefill(PrefillWork(RequestId(name), NO_NAMESPACE, tuple(range(20)), SamplingParams(), None), Listener())
-    await told.wait()
 
 
 def _arenas() -> int:

@@ -21,9 +21,13 @@ from transformers import (
 
 from kvferry.common.protocol.generation import SamplingParams
 from kvferry.errors import ModelFilesError
+from kvferry.keys import Fingerprint
 from kvferry.workers.reference.loader import LoadedModel
 from kvferry.workers.reference.paged_attention import ATTENTION, check_supported
-from tests.workers.reference.engine_rig import Rig, generate
+from kvferry.workers.reference.runner import TorchModel
+from kvferry.workers.reference.scheduler import Sequence
+from tests.workers.reference.engine_rig import compute, list_ids, stepping
+from tests.workers.reference.oracle import generate
 
 _SHAPE: dict[str, Any] = {
     "vocab_size": 64,
@@ -57,16 +61,15 @@ def loaded(config: PretrainedConfig, attention: str = ATTENTION, change: dict[st
     ],
     ids=["llama", "qwen3", "mistral", "mistral-window"],
 )
-def test_supported_models_give_the_tokens_of_transformers(config: PretrainedConfig) -> None:
-    check_supported(loaded(config))
+async def test_supported_models_give_the_tokens_of_transformers(config: PretrainedConfig) -> None:
+    model = TorchModel(loaded(config), Fingerprint("tiny", "0", "float64"))
     prompt = [(7 * i) % 61 for i in range(30)]
-    rig = Rig(loaded(config), chunk_tokens=11)
-    heard = rig.prefill("a", prompt, SamplingParams(top_logprobs=64))
-    rig.run()
+    async with stepping(model, chunk_tokens=11) as engine:
+        tokens = await compute(engine, Sequence(list(prompt), SamplingParams(31, top_logprobs=64)))
     plain = loaded(config, "sdpa")
-    assert heard.ids == generate(plain, prompt, 1, eos=[-1])
+    assert list_ids(tokens) == generate(plain, prompt, 1, eos=[-1])
     logprobs = plain.model(input_ids=torch.tensor([prompt])).logits[0, -1].log_softmax(-1)
-    found = {one.token_id: one.logprob for one in heard.tokens[0].top}
+    found = {one.token_id: one.logprob for one in tokens[0].top}
     assert found == pytest.approx(dict(enumerate(logprobs.tolist())), abs=1e-5)
 
 

@@ -28,6 +28,7 @@ def logits(draw: st.DrawFn) -> torch.Tensor:
 
 params = st.builds(
     SamplingParams,
+    max_length=st.just(1),
     temperature=st.floats(0.05, 5),
     top_k=st.sampled_from([0, 1, 2, 7, VOCAB - 1, VOCAB, 10 * VOCAB]),
     top_p=st.one_of(st.just(1.0), st.floats(0.01, 1)),
@@ -61,7 +62,7 @@ def test_tokens_removed_by_the_sampling_filters_are_never_drawn(
 @pytest.mark.parametrize("restriction", [{}, {"top_k": 4}, {"top_p": 0.6}, {"temperature": 2.0}])
 def test_samples_at_many_positions_follow_the_token_distribution(restriction: dict[str, float]) -> None:
     scores = torch.tensor([2.0, 0.0, 1.0, -1.0, 1.5, -50.0])
-    params = SamplingParams(**{"temperature": 1.0, "seed": 11, **restriction})  # type: ignore[arg-type]
+    params = SamplingParams(1, **{"temperature": 1.0, "seed": 11, **restriction})  # type: ignore[arg-type]
     draws = 4000
     counted = Counter(sample(scores, params, position).token_id for position in range(draws))
     for token, share in enumerate(reference(scores, params).softmax(-1).tolist()):
@@ -92,14 +93,14 @@ def test_sampled_token_follows_the_documented_algorithm() -> None:
 @given(logits())
 def test_greedy_sampling_breaks_ties_by_the_lowest_token_id(scores: torch.Tensor) -> None:
     values = scores.tolist()
-    assert sample(scores, SamplingParams(), 3).token_id == values.index(max(values))
+    assert sample(scores, SamplingParams(1), 3).token_id == values.index(max(values))
 
 
 @given(logits(), params, st.integers(0, VOCAB + 5))
 def test_logprobs_are_of_the_distribution_before_any_sampling_filter(
     scores: torch.Tensor, params: SamplingParams, top: int
 ) -> None:
-    with_top = SamplingParams(params.temperature, params.top_p, params.top_k, params.seed, top_logprobs=top)
+    with_top = SamplingParams(1, params.temperature, params.top_p, params.top_k, params.seed, top_logprobs=top)
     token = sample(scores, with_top, 5)
     total = math.log(sum(math.exp(value - 100) for value in scores.tolist())) + 100
     expected = [value - total for value in scores.tolist()]
@@ -109,28 +110,28 @@ def test_logprobs_are_of_the_distribution_before_any_sampling_filter(
 
 
 def test_no_logprobs_unless_asked_for() -> None:
-    token = sample(torch.zeros(4), SamplingParams(), 0)
+    token = sample(torch.zeros(4), SamplingParams(1), 0)
     assert token.logprob is None
     assert token.top == ()
-    assert sample(torch.zeros(4), SamplingParams(top_logprobs=0), 0).logprob == pytest.approx(math.log(0.25))
+    assert sample(torch.zeros(4), SamplingParams(1, top_logprobs=0), 0).logprob == pytest.approx(math.log(0.25))
 
 
 @pytest.mark.parametrize("broken", [torch.nan, torch.inf])
 @pytest.mark.parametrize("temperature", [0, 1])
 def test_nan_logits_are_an_error(broken: float, temperature: float) -> None:
     with pytest.raises(InternalError):
-        sample(torch.tensor([0.0, broken, 1.0]), SamplingParams(temperature=temperature), 0)
+        sample(torch.tensor([0.0, broken, 1.0]), SamplingParams(1, temperature=temperature), 0)
 
 
 @pytest.mark.parametrize("temperature", [1e-320, 1e-9, 1e300])
 def test_sampling_works_at_any_temperature(temperature: float) -> None:
     scores = torch.tensor([-60000.0, 60000.0, 59999.0, -math.inf])
-    drawn = {sample(scores, SamplingParams(temperature=temperature), position).token_id for position in range(60)}
+    drawn = {sample(scores, SamplingParams(1, temperature=temperature), position).token_id for position in range(60)}
     assert drawn == ({1} if temperature < 1 else {0, 1, 2})
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
 def test_logits_of_any_dtype_are_accepted(dtype: torch.dtype) -> None:
     scores = torch.tensor([0.0, 3.0, 1.0], dtype=dtype)
-    assert sample(scores, SamplingParams(), 0).token_id == 1
-    assert sample(scores, SamplingParams(temperature=1e-6, seed=4), 0).token_id == 1
+    assert sample(scores, SamplingParams(1), 0).token_id == 1
+    assert sample(scores, SamplingParams(1, temperature=1e-6, seed=4), 0).token_id == 1

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.common.protocol.generation import FinishReason, Token
-from kvferry.router.backends.reference.text import Detokenizer, StopFilter, TextStream
+from kvferry.workers.reference.text import Detokenizer, StopFilter, TextStream
 
 TEXTS = st.text(st.sampled_from("abßé你好🙂🇩🇪\N{REPLACEMENT CHARACTER} \n"), max_size=30)
 STOPS = st.lists(st.text(st.sampled_from("abé你🙂 "), min_size=1, max_size=4), max_size=4)

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from jinja2 import TemplateError
 from transformers.utils.chat_template_utils import render_jinja_template
 
+from kvferry.common.chat_template import ChatTemplate, find_template
 from kvferry.errors import ModelFilesError
-from kvferry.router.backends.reference.chat_template import ChatTemplate, find_template
 
 TEMPLATES = {
     "chatml": (

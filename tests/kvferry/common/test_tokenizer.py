@@ -2,30 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
 from tokenizers import Tokenizer, decoders, models
 
+from kvferry.common.tokenizer import ModelText, load
 from kvferry.errors import ContextLengthError, InvalidRequestError, ModelFilesError
-from kvferry.keys import Fingerprint
-from kvferry.layout import DType, Layout
-from kvferry.node import WorkerInfo
-from kvferry.router.backends.reference.schema import Message
-from kvferry.router.backends.reference.tokenizer import ModelText, Tokenizers, load
-from kvferry.types import Role
 from tests.fakes.tokenizer import tiny_tokenizer
 
 
 @pytest.fixture(scope="module")
 def text(tmp_path_factory: pytest.TempPathFactory) -> ModelText:
     return load(tiny_tokenizer(tmp_path_factory.mktemp("tiny")))
-
-
-def worker(directory: Path) -> WorkerInfo:
-    layout = Layout(1, 2, 1, 8, DType.FLOAT32, 16)
-    return WorkerInfo(Role.BOTH, "x:1", "m", str(directory), 64, layout, Fingerprint("M", "r", "float32"))
 
 
 def test_token_decoded_on_its_own_keeps_its_leading_space() -> None:
@@ -51,13 +40,13 @@ def test_a_prompt_that_cannot_fit_is_refused_without_tokenising_it(text: ModelTe
 
 def test_chat_that_the_template_rejects_is_an_invalid_request(text: ModelText) -> None:
     with pytest.raises(InvalidRequestError, match="refused by the template"):
-        text.chat_prompt([Message(role="user", content="refuse me")], 1000)
+        text.chat_prompt([{"role": "user", "content": "refuse me"}], 1000)
 
 
 def test_chat_without_a_template_gets_an_error_that_suggests_the_completions_endpoint(tmp_path: Path) -> None:
     (tiny_tokenizer(tmp_path) / "chat_template.jinja").unlink()
     with pytest.raises(InvalidRequestError, match="/v1/completions"):
-        load(tmp_path).chat_prompt([Message(role="user", content="hi")], 1000)
+        load(tmp_path).chat_prompt([{"role": "user", "content": "hi"}], 1000)
 
 
 def test_directory_without_a_tokenizer_is_refused(tmp_path: Path) -> None:
@@ -76,19 +65,9 @@ def test_unreadable_directory_is_refused(tmp_path: Path, monkeypatch: pytest.Mon
         load(tmp_path)
 
 
-async def test_tokenizer_is_loaded_once_per_model_and_a_failed_load_is_not_cached(tmp_path: Path) -> None:
-    tokenizers = Tokenizers()
-    with pytest.raises(ModelFilesError):
-        await tokenizers.of(worker(tmp_path))
-    tiny_tokenizer(tmp_path)
-    first, second = await asyncio.gather(tokenizers.of(worker(tmp_path)), tokenizers.of(worker(tmp_path)))
-    assert first is second
-    assert await tokenizers.of(worker(tmp_path)) is first
-
-
 @pytest.mark.parametrize("name", ["chat_template.jinja", "tokenizer.json"])
 def test_a_byte_order_mark_does_not_change_prompts(name, text, tmp_path):
     path = tiny_tokenizer(tmp_path) / name
     path.write_text(path.read_text("utf-8"), "utf-8-sig")
-    messages = [Message(role="user", content="hi")]
+    messages = [{"role": "user", "content": "hi"}]
     assert load(tmp_path).chat_prompt(messages, 1000) == text.chat_prompt(messages, 1000)
