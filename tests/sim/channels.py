@@ -13,7 +13,7 @@ _RETRANSMIT_SECONDS = 0.2
 _MAX_RETRANSMISSIONS = 50
 
 
-class _TcpSocket(Socket):
+class TcpSocket(Socket):
     """Retransmits what the network loses, which delays all later data, and resets the connection if that never succeeds."""
 
     def __init__(self, net, process):
@@ -22,7 +22,7 @@ class _TcpSocket(Socket):
         self._unsent = []
 
     def pair(self, process):
-        self.peer = _TcpSocket(self._net, process)
+        self.peer = TcpSocket(self._net, process)
         self.peer.peer = self
         return self.peer
 
@@ -65,7 +65,7 @@ class ChannelNet:
         serve = port.services.get(target)
         if serve is None or process.life is Life.DEAD:
             raise ConnectionRefusedError
-        sock = _TcpSocket(self._net, current())
+        sock = TcpSocket(self._net, current())
         self._net.later(process, serve, sock.pair(process), lambda _: None)
         return sock, None
 

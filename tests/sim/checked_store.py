@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any
 
-from kvferry.control import OpenGrant
-from kvferry.handoff import Grant
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.pool import BlockPool
 from kvferry.transfer.grants import Command, GrantTable
@@ -91,15 +89,9 @@ for _watched, _type in ((WatchedPool, BlockPool), (WatchedGrants, GrantTable)):
 
 
 class CheckedStore(Store):
-    """Tells its port whose each grant is."""
+    """``port.requests`` must list every grant that it has opened."""
 
     port: DataPort
-
-    def open_grant(self, request: OpenGrant, *, prefills_here: bool = False, counts: bool = True) -> Grant:
-        grant = super().open_grant(request, prefills_here=prefills_here, counts=counts)
-        self.port.requests[grant.grant, grant.epoch] = request.request
-        self.check_invariants()
-        return grant
 
 
 def _checked(name: str) -> Callable[..., Any]:
@@ -124,7 +116,7 @@ def _checked_for_grant(name: str) -> Callable[..., Any]:
     return call
 
 
-for _name in ("acquire", "extend", "seal", "release", "conclude", "expire", "worker_left"):
+for _name in ("acquire", "seal", "release", "conclude", "expire", "worker_left"):
     setattr(CheckedStore, _name, _checked(_name))
 for _name in ("revoke", "adopt", "arrived", "vouched", "quiet", "peer_failed"):
     setattr(CheckedStore, _name, _checked_for_grant(_name))

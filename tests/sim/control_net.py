@@ -7,7 +7,6 @@ peer that died, or one that keepalives do not reach any more.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextvars import Context
@@ -26,8 +25,6 @@ TICK = 1e-7
 """What comes later by so much is later: timers of the same moment fire in any order."""
 
 _KEEPALIVE_SECONDS = 7.0
-_NAMED = re.compile(rb"(probe-|last-|r)[0-9a-f]+-[0-9]+(/[a-z]+)?")
-"""The request, or the owner of blocks, that a message is about."""
 _END = object()
 _CLOSED = object()
 _STATUS_KEY = "grpc-status-details-bin"
@@ -251,8 +248,7 @@ class Channel:
             raise grpc.aio.UsageError("Channel is closed.")
         call = _Call(self._net, current(), self._target, path, timeout)
         self._calls.append(call)
-        named = _NAMED.search(message)
-        self._net.log(f"{path.rpartition('/')[2]} → {self._target}{f' {named[0].decode()}' if named else ''}")
+        self._net.log(f"{path.rpartition('/')[2]} → {self._target}")
         call.send(message)
         return call
 

@@ -3,13 +3,13 @@
 A write is *sent*, then *lands* in two halves. By TCP its bytes leave the sender when it is sent and land even where the sender
 has given it up since; on one machine the target copies from the sender's memory while it lands, and what was given up meanwhile
 does not count. Bytes that change on their way over TCP land, but fail their digest. That is what ``transfer/native`` does, and
-this stands in for it. Whatever a write touches is compared with who holds it (invariants I1 and I5).
+this stands in for it. A port can compare whatever a write touches with who holds it (invariants I1 and I5).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
@@ -24,7 +24,7 @@ from kvferry.common.waiting import move_on_after
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint, Grant, PagesReady
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.layout import Layout
+from kvferry.layout import Axis, Layout
 from kvferry.native.status import Status
 from kvferry.node import RailUse
 from kvferry.transfer import native
@@ -34,7 +34,7 @@ from kvferry.transfer.plan import Blocks, require_compatible, require_same_finge
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head
 from kvferry.transfer.send.link import Link
 from kvferry.transfer.transport import Batch, Completion, Offsets, TrafficClass
-from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, OwnerId, Path, RequestId, decode_owner, prefill_owner
+from kvferry.types import Epoch, GrantId, NodeAddress, Path, RequestId
 from tests.fakes.transport import one_by_one
 from tests.sim.control_net import TICK
 from tests.sim.faults import Faults
@@ -198,26 +198,19 @@ class DataPort:
         self._tell(self.store.peer_failed, frame.grant, frame.epoch, frame.error)
 
     def require_held(self, write: _Write) -> None:
-        """Whoever the grant was given to holds the blocks that its writer changes (I1, I5)."""
-        scope = write.batch.scope
-        assert scope is not None
-        assert self.store is not None
-        request = self.requests[scope]
-        self._require(self.store._pool.blocks_of(decode_owner(request)), write.batch.remote_offsets, f"{request} writes to")
+        """A subclass checks that the writer may change these blocks (I1, I5)."""
 
     def require_held_to_read(self, write: _Write) -> None:
-        """Nobody else has got the blocks that a write which counts is read from."""
-        assert self.store is not None
-        assert write.batch.scope is not None
-        request = write.link.target.requests[write.batch.scope]
-        held = self.store._pool.blocks_of(prefill_owner(request)) or self.store._pool.blocks_of(OwnerId(f"{request}/source"))
-        self._require(held, write.batch.local_offsets, f"{request} is read from")
+        """A subclass checks that the blocks which a write is read from have no other use."""
 
-    def _require(self, held: Sequence[BlockId], offsets: Offsets, what: str) -> None:
+    def find_blocks(self, offsets: Offsets, write: _Write) -> set[int]:
+        """Return the blocks of this port that a write's extents at ``offsets`` touch."""
         layout = self.identity.layout
-        touched = set((offsets.astype(np.int64) // layout.page_bytes % layout.blocks).tolist())
-        if not touched <= set(held):
-            raise Violation(f"{what} blocks {sorted(touched - set(held))} of {self.process.name}, which it does not hold")
+        stride = layout.strides[Axis.BLOCK]
+        blocks: set[int] = set()
+        for start, size in zip(offsets.tolist(), write.batch.lengths.tolist(), strict=True):
+            blocks.update(index % layout.blocks for index in range(start // stride, -(-(start + size) // stride)))
+        return blocks
 
     def _find_other_shard(self, link: SimLink) -> Layout | None:
         """Return the writer's layout if it has other layers or heads than this port."""
@@ -232,6 +225,20 @@ class DataPort:
         """One thread tells the store, in the order in which things happened."""
         self._told = max(self._told + TICK, self._net.loop.time()) + self._net.chance.random() * 1e-4
         self._net.loop.call_at(self._told, told, *arguments, context=self.process.context.copy())
+
+
+class ClosingPort(DataPort):
+    """A port that can close while its process lives, as when another worker attaches to its pool."""
+
+    def close(self) -> None:
+        for window in self._windows.values():
+            window.closed = True
+            for write in window.landing:
+                write.broken = True
+        super().close()
+        for port in self._net.ports.values():
+            for link in [link for link in port.links if link.target is self]:
+                link.cut()
 
 
 class SimLink:

@@ -30,14 +30,20 @@ class Faults:
     """a data connection breaks"""
     kills: int = 0
     """processes die, at any of their steps, and start again"""
+    sigterms: int = 0
+    """a worker is asked to stop, and started again when it has"""
     stops: int = 0
     """processes stand still for a while"""
     drains: int = 0
     """a node is asked to leave, and started again when it has"""
     overslept: int = 0
-    """a daemon is replaced while a router stands still, which then believes what was true before"""
+    """a sidecar is replaced while a router stands still, which then believes what was true before"""
     partitions: int = 0
     """nothing gets from one process to another for a while, in one direction"""
+    resets: int = 0
+    """the HTTP connections to a worker break"""
+    bursts: int = 0
+    """more requests arrive at once than the engines or the routers have room for"""
     amnesia: int = 0
     """the directory forgets everything"""
     skew: float = 0.0
@@ -49,8 +55,8 @@ class Faults:
 NONE = Faults()
 
 _MOST = Faults(
-    delay=0.2, lose=0.02, late=0.3, stall=0.1, reorder=0.5, duplicate=0.3, corrupt=0.1, full=0.5, cut=0.05,
-    kills=3, stops=2, drains=2, overslept=2, partitions=2, amnesia=1, skew=0.01,
+    delay=0.2, lose=0.02, late=0.3, stall=0.3, reorder=0.5, duplicate=0.3, corrupt=0.1, full=0.5, cut=0.05,
+    kills=3, sigterms=1, stops=2, drains=2, overslept=2, partitions=2, resets=3, bursts=1, amnesia=1, skew=0.01,
     misfit=0.5,
 )  # fmt: skip
 

@@ -127,6 +127,10 @@ def current() -> Process | None:
     return _PROCESS.get()
 
 
+def _is_dead(process: Process | None) -> bool:
+    return process is not None and process.life is Life.DEAD
+
+
 class SimLoop(asyncio.BaseEventLoop):
     """``chance`` says how long threads take. ``errors`` has what the loop's own handler was told."""
 
@@ -138,7 +142,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._later: list[tuple[float, int, _Due]] = []  # a heap; what is due at the same time runs in the order of the calls
         self._timers = 0
         self._steps = 0  # since time has passed
-        self._tasks: list[tuple[asyncio.Task[Any], Process | None]] = []
+        self._tasks: list[asyncio.Task[Any]] = []
         self.processes: list[Process] = []
         self.errors: list[str] = []
         self._is_over = False
@@ -187,7 +191,7 @@ class SimLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Task[T]:
         """Schedule a task. It ignores ``eager_start``, because a process can stop or die between any two steps."""
         task = asyncio.Task(coro, loop=self, name=None if name is None else str(name), context=context)
-        self._tasks.append((task, context.get(_PROCESS) if context is not None else current()))
+        self._tasks.append(task)
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
@@ -219,7 +223,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def unheard(self) -> list[str]:
         """Errors that ended a task of a process that lives, and nobody has asked for."""
-        alive = [task for task, process in self._tasks if process is None or process.life is not Life.DEAD]
+        alive = [task for task in self._tasks if not _is_dead(task.get_context().get(_PROCESS))]
         ended = [task for task in alive if task.done() and getattr(task, "_log_traceback", False)]
         return [f"a task failed unheard: {task.exception()!r}" for task in ended]
 
@@ -230,10 +234,10 @@ class SimLoop(asyncio.BaseEventLoop):
         try:
             for process in self.processes:
                 self.catch_up(process)  # who waits for what has happened long ago would not hear that it is cancelled
-            for task, _ in self._tasks:
+            for task in self._tasks:
                 task.cancel()
             end = self.time() + seconds
-            while self.time() < end and any(not task.done() for task, _ in self._tasks):
+            while self.time() < end and any(not task.done() for task in self._tasks):
                 self.run_until_complete(asyncio.sleep(seconds / 10))
             self.run_until_complete(self.shutdown_asyncgens())
         finally:

@@ -37,8 +37,7 @@ def _leave_modules_alone() -> None:
 class _Untold(World):
     """Without a trace, which nobody would read."""
 
-    def log(self, line: str) -> None:
-        """It is told when the seed is run again."""
+    is_traced = False
 
 
 def find_violation(seed: int) -> Result | None:

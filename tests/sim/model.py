@@ -1,77 +1,115 @@
-"""A language model whose next token depends on every byte of the KV cache, and that anybody can compute without one."""
+"""A language model whose next token depends on every byte of the KV cache, and an oracle that needs no cache.
+
+A token's KV, its *cell*, depends on the weights and on all earlier tokens. So the model notices a page that is misplaced, stale
+or from other weights, which ``tests.fakes.mock_engine`` would not.
+"""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+import string
 from functools import lru_cache
 
 import numpy as np
-import numpy.typing as npt
 
-from kvferry.common.protocol.generation import FinishReason, Token
-from kvferry.keys import Fingerprint
-from kvferry.layout import DType, Layout
-from kvferry.types import BlockId
+from kvferry import KVSpec
+from kvferry.common.protocol.generation import Token
+from kvferry.workers.reference.model import PAGE_TOKENS
+from tests.sim.data_net import Violation
 
-VOCABULARY = 50
+MODEL = "hashes"
+CONTEXT = 80
+TOKEN_BYTES = 32
+
 _EOS = 0
+_LETTERS = ("", *string.ascii_letters)  # The text of each token ID.
 _LAYERS = 2
-_TENSORS = 2
-_CELL_BYTES = 8
+_ROW_BYTES = 8  # K or V of one token in one layer.
 
 
-def layout(block_tokens: int) -> Layout:
-    return Layout(_LAYERS, _TENSORS, 1, _CELL_BYTES // 2, DType.FLOAT16, block_tokens)
+class Letters:
+    """A tokenizer with one token for each letter. A chat's prompt is the content of its messages."""
+
+    tokens = len(_LETTERS)
+
+    def completion_prompt(self, text, _limit=None):
+        return tuple(map(_LETTERS.index, text))
+
+    def chat_prompt(self, messages, _limit):
+        return self.completion_prompt("".join(each["content"] for each in messages))
+
+    def decode(self, ids):
+        return "".join(_LETTERS[each] for each in ids)
+
+    def shown(self, token_id):
+        return _LETTERS[token_id], None
 
 
-def states(fingerprint: Fingerprint, tokens: Sequence[int]) -> list[bytes]:
-    """What the cache holds for each token, over all layers: 32 bytes that depend on all tokens up to it."""
-    found = [fingerprint.digest().encode()]
-    for token in tokens:
-        found.append(_next_state(found[-1], token))
-    return found[1:]
+class HashModel:
+    """Implements the reference engine's ``Model``. ``pause`` lets the time of one layer pass."""
+
+    name = MODEL
+    context = CONTEXT
+    vocab_size = len(_LETTERS)
+    eos_token_ids = frozenset({_EOS})
+
+    def __init__(self, fingerprint, dtype, pause):
+        self.spec = KVSpec(fingerprint, layers=_LAYERS, heads=1, head_dim=_ROW_BYTES // 2, dtype=dtype, block_tokens=PAGE_TOKENS)
+        self._fingerprint = fingerprint
+        self._pause = pause
+
+    def forward(self, kv, chunks, after_layer):
+        rows = kv.view(np.uint8).reshape(_LAYERS, 2, -1, _ROW_BYTES)
+        caches = [self._extend_cache(rows, chunk) for chunk in chunks]
+        for layer in range(_LAYERS):
+            self._pause()
+            for chunk, cache in zip(chunks, caches, strict=True):
+                cells = np.frombuffer(cache, np.uint8).reshape(-1, _LAYERS, 2, _ROW_BYTES)
+                rows[layer][:, _locate(chunk)[chunk.first :]] = cells[chunk.first :, layer].transpose(1, 0, 2)
+            after_layer()
+        return [Token(_sample(_read(rows, _locate(chunk)))) if chunk.sampling else None for chunk in chunks]
+
+    def _extend_cache(self, rows, chunk):
+        """Check the cells before a chunk (I2), and return them together with the chunk's own."""
+        cached = _read(rows, _locate(chunk)[: chunk.first])
+        cache = _compute_cache(self._fingerprint, [*cached[::TOKEN_BYTES], *chunk.token_ids])
+        if not cache.startswith(cached):
+            Violation(f"a sequence attends to wrong cells in blocks {chunk.blocks}")
+        return cache
 
 
-@lru_cache(1 << 16)  # each answer is foreseen before it is computed
-def _next_state(state: bytes, token: int) -> bytes:
-    return hashlib.blake2b(state + bytes([token]), digest_size=_LAYERS * _TENSORS * _CELL_BYTES).digest()
+def answer(fingerprint, prompt, max_tokens):
+    """Return the text and the finish reason with which the model continues ``prompt``."""
+    letters = Letters()
+    token_ids = list(letters.completion_prompt(prompt))
+    while len(token_ids) < len(prompt) + max_tokens and token_ids[-1] != _EOS:
+        token_ids.append(_sample(_compute_cache(fingerprint, token_ids)))
+    return letters.decode(token_ids[len(prompt) :]), "stop" if token_ids[-1] == _EOS else "length"
 
 
-def next_token(cache: bytes, number: int, most: int) -> Token:
-    """The ``number``-th token of an answer of at most ``most``, when this is in the cache."""
-    token = hashlib.blake2b(cache, digest_size=1).digest()[0] % VOCABULARY
-    finish = FinishReason.STOP if token == _EOS else FinishReason.LENGTH if number == most else None
-    return Token(token, finish=finish)
+def _compute_cache(fingerprint, token_ids):
+    cells = [fingerprint.digest().encode()]
+    for token_id in token_ids:
+        cells.append(_compute_cell(cells[-1], token_id))
+    return b"".join(cells[1:])
 
 
-def answer(fingerprint: Fingerprint, prompt: Sequence[int], most: int) -> list[int]:
-    """What the model says to ``prompt``, from the tokens alone."""
-    cache = states(fingerprint, prompt)
-    tokens = list[Token]()
-    while not tokens or tokens[-1].finish is None:
-        tokens.append(next_token(b"".join(cache), len(tokens) + 1, most))
-        cache.append(_next_state(cache[-1], tokens[-1].token_id))
-    return [token.token_id for token in tokens]
+@lru_cache(1 << 16)  # Every step checks all earlier cells.
+def _compute_cell(previous, token_id):
+    """The first byte is the token's ID, so that a cache can be checked without its sequence."""
+    token = bytes([token_id])
+    return token + hashlib.blake2b(previous + token, digest_size=TOKEN_BYTES - 1).digest()
 
 
-class KvMemory:
-    """The pool of one worker: ``memory`` in pages of ``layout``."""
+def _sample(cache):
+    return hashlib.blake2b(cache, digest_size=1).digest()[0] % len(_LETTERS)
 
-    def __init__(self, layout: Layout, memory: npt.NDArray[np.uint8]) -> None:
-        shape = (layout.layers, layout.tensors, layout.blocks, layout.block_tokens, layout.row_bytes)
-        self._pages = memory[: layout.pool_bytes].reshape(shape)
-        self._rows = self._pages.reshape(layout.layers, layout.tensors, -1, layout.row_bytes)
-        self._size = layout.block_tokens
-        self._type = np.uint8(0 if layout.dtype is DType.FLOAT16 else 0xFF)  # the same numbers have other bytes in another type
 
-    def write(self, blocks: Sequence[BlockId], layer: int, first: int, cells: Sequence[bytes]) -> None:
-        """One layer of the tokens from position ``first`` on."""
-        places = [blocks[place // self._size] * self._size + place % self._size for place in range(first, first + len(cells))]
-        rows = np.frombuffer(b"".join(cells), np.uint8).reshape(len(cells), _LAYERS, _TENSORS, _CELL_BYTES)[:, layer] ^ self._type
-        self._rows[layer][:, places] = rows.transpose(1, 0, 2)
+def _locate(chunk):
+    """Return the row of each token up to the end of a chunk."""
+    positions = np.arange(chunk.first + len(chunk.token_ids))
+    return np.array(chunk.blocks)[positions // PAGE_TOKENS] * PAGE_TOKENS + positions % PAGE_TOKENS
 
-    def read(self, blocks: Sequence[BlockId], tokens: int) -> bytes:
-        """What :func:`states` would be, joined, if the pages are right."""
-        found = self._pages[:, :, np.asarray(blocks, dtype=np.int64)].transpose(2, 3, 0, 1, 4) ^ self._type
-        return found.reshape(-1, _LAYERS * _TENSORS * _CELL_BYTES)[:tokens].tobytes()
+
+def _read(rows, places):
+    return rows[:, :, places].transpose(2, 0, 1, 3).tobytes()

@@ -14,33 +14,30 @@ from typing import Any
 
 import pytest
 
-from kvferry.config import PathPolicy, Placement
+from kvferry.config import Placement, RouterConfig
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.replication import peer_reader
 from kvferry.kvstore.daemon.replication.peers import Stripe, plan_stripes
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import Role
-from tests.sim.faults import without
+from tests.sim.faults import parse, without
 from tests.sim.many import find_violation
-from tests.sim.model import layout
 from tests.sim.nodes import Place
 from tests.sim.planted import PLANTED, planted
 from tests.sim.shrink import replay_line, shrunk
-from tests.sim.world import FINGERPRINTS, Plan, World, plan_of, run
+from tests.sim.world import Plan, World, plan_of, run
 
 SEED_SPACING = 300
 NUM_SHARDS = 20
-MOST_SEEDS = 500
+MOST_SEEDS = 300
 TRIED_FIRST = {
-    "fifo_expiry": 51,
-    "lease_too_short": 13,
-    "source_freed_while_read": 56,
-    "blocks_for_who_let_go": 50,
-    "epoch_not_compared": 14,
-    "double_free": 40,
-    "layout_not_checked": 19,
-    "checksums_not_compared": 16,
-    "fingerprint_not_checked": 11,
+    "source_freed_while_read": 8,
+    "preempted_kv_counts": 4,
+    "lease_too_short": 1,
+    "lease_never_ends": 1,
+    "fingerprint_not_checked": 14,
+    "retried_after_a_token": 40,
 }
 """Seeds that showed a fault when last looked for, where few do: searching takes minutes."""
 ROOT = Path(__file__).parents[2]
@@ -58,6 +55,14 @@ def test_invariants_hold_under_random_faults(shard: int, run_seed: int, pytestco
     assert not broken, "\n".join(f"{result.violations[0]}\n{replay_line(result.plan)}" for result in smaller)
 
 
+def _plan_sharing(seed: int, *, num_prefills: int, num_requests: int) -> Plan:
+    """Return a seed's faults for nodes on separate machines that can use each other's blocks. Requests ignore where those are."""
+    roles = [*[Role.PREFILL] * num_prefills, Role.DECODE]
+    places = [Place(f"{role.value}-{number}", role, machine=f"machine-{number}") for number, role in enumerate(roles)]
+    router = RouterConfig(placement=Placement.LOAD, request_timeout=30.0)
+    return Plan(seed, without(plan_of(seed).faults, "misfit"), tuple(places), num_requests, (router,))
+
+
 def test_blocks_are_read_from_several_peers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """By nodes on machines of their own that have the same blocks, as those that a seed draws seldom do."""
     divided = []
@@ -68,18 +73,10 @@ def test_blocks_are_read_from_several_peers_at_once(monkeypatch: pytest.MonkeyPa
         return found
 
     monkeypatch.setattr(peer_reader, "plan_stripes", spied)
-    shape = layout(2).sized(40 * layout(2).block_bytes)
-    for seed in range(200):
-        if sum(divided) >= 5:
+    for seed in range(20):
+        assert not run(_plan_sharing(seed, num_prefills=2, num_requests=14)).violations, f"seed {seed}"
+        if any(divided):
             break
-        places = [
-            Place(f"{role.value}-{number}", role, shape, FINGERPRINTS[0], f"machine-{number}", PathPolicy.TCP)
-            for number, role in enumerate((Role.PREFILL, Role.PREFILL, Role.DECODE))
-        ]
-        drawn = plan_of(seed)
-        faults = without(drawn.faults, "misfit")
-        plan = replace(drawn, places=tuple(places), requests=14, faults=faults, placement=Placement.LOAD)
-        assert not run(plan).violations, f"seed {seed}"
     assert any(divided)
 
 
@@ -96,12 +93,13 @@ def test_cluster_simulation_replays_a_seed_exactly() -> None:
         assert hashlib.sha256(traces[0]).digest() == hashlib.sha256(traces[1]).digest()
 
 
-def found_by(name: str) -> int | None:
-    """The first seed that shows this fault as what it is, None for none of them. Which ones are tried does not matter."""
+def found_by(name: str) -> Plan | None:
+    """The first plan that shows this fault as what it is, None for none of them. Which ones are tried does not matter."""
     said = re.compile(PLANTED[name].violation)
     seeds = sorted(range(MOST_SEEDS), key=lambda seed: seed != TRIED_FIRST.get(name))
+    plans = (replace(plan_of(seed), faults=parse(PLANTED[name].faults)) for seed in seeds)
     with planted(name):
-        return next((seed for seed in seeds if any(map(said.search, run(plan_of(seed)).violations))), None)
+        return next((plan for plan in plans if any(map(said.search, run(plan).violations))), None)
 
 
 @pytest.mark.extended
@@ -110,12 +108,11 @@ def found_by(name: str) -> int | None:
 def test_cluster_simulation_finds_an_injected_fault(name: str) -> None:
     found = found_by(name)
     assert found is not None, f"{PLANTED[name].violation!r} is said of none of {MOST_SEEDS} seeds"
-    assert not run(plan_of(found)).violations, f"seed {found} breaks without it too"
+    assert not run(found).violations, f"seed {found.seed} breaks without it too"
 
 
 def test_hot_prefixes_are_replicated_between_nodes_under_random_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     """Three nodes that compute prompts, and can use each other's blocks: few seeds draw that. Some pools are warm by then."""
-    shape = layout(2)
     copies = 0
     worlds = []
     replaced = list[bool]()
@@ -131,16 +128,12 @@ def test_hot_prefixes_are_replicated_between_nodes_under_random_faults(monkeypat
         worlds.append(World(plan))
         return worlds[-1]
 
-    sized = shape.sized(120 * shape.block_bytes // shape.block_tokens)
-    for seed in range(6):
-        drawn = plan_of(seed)
-        places = tuple(
-            Place(f"{role.value}-{number}", role, sized, FINGERPRINTS[0], "here", drawn.places[0].paths)
-            for number, role in enumerate((Role.PREFILL, Role.PREFILL, Role.PREFILL, Role.DECODE))
-        )
-        faults = without(drawn.faults, "misfit")
-        result = run(replace(drawn, places=places, requests=50, faults=faults, placement=Placement.LOAD), kept)
-        assert not result.violations, f"seed {seed}"
-        copies += sum(host.node.reads.num_replicas for host in worlds.pop().hosts.values() if host.node is not None)
+    for seed in range(10):
+        assert not run(_plan_sharing(seed, num_prefills=3, num_requests=30), kept).violations, f"seed {seed}"
+        for host in worlds.pop().hosts.values():
+            pools = host.sidecar.sidecar._nodes.values()
+            copies += sum(pool.reads.num_replicas for pool in pools if isinstance(pool, CachePool))
+        if copies and any(replaced):
+            break
     assert copies
     assert any(replaced)

@@ -17,7 +17,6 @@ from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
-from kvferry.layout import Axis
 from kvferry.proto.codec import api
 from kvferry.proto.codec.channels import Channels
 from kvferry.transfer.engine import Engine
@@ -53,17 +52,11 @@ class _Port(DataPort):
                 link.cut()
 
     def require_held(self, write):
-        self.rank.require_access(self.memory, self._find_blocks(write.batch.remote_offsets, write), is_write=True)
+        self.rank.require_access(self.memory, self.find_blocks(write.batch.remote_offsets, write), is_write=True)
 
     def require_held_to_read(self, write):
         if not self.is_closed:
-            self.rank.require_access(self.memory, self._find_blocks(write.batch.local_offsets, write), is_write=False)
-
-    def _find_blocks(self, offsets, write):
-        layout = self.identity.layout
-        stride = layout.strides[Axis.BLOCK]
-        runs = zip(offsets.tolist(), write.batch.lengths.tolist(), strict=True)
-        return {index % layout.blocks for start, size in runs for index in range(start // stride, -(-(start + size) // stride))}
+            self.rank.require_access(self.memory, self.find_blocks(write.batch.local_offsets, write), is_write=False)
 
 
 class Sidecar:

@@ -339,7 +339,6 @@ class Machine:
 
         def open_generation(node, layout, fingerprint, settled):
             port = DataPort(self._data, process, Identity(node.address, layout, fingerprint), np.asarray(arena.array))
-            port.require_held = port.require_held_to_read = lambda _: None  # `make sim` checks transfers.
             policy = policy_of(config.eviction, layout.blocks, config.ttl, layout.block_tokens)
             quotas = {quota.namespace: quota.blocks(layout) for quota in config.quota}
             numbers = GrantNumbers(Random(self._random.random()))

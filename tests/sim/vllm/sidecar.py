@@ -23,26 +23,8 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import Incarnation, NodeAddress, NodeId, Path
-from tests.sim.data_net import DataPort, SimTransport, run_link
+from tests.sim.data_net import ClosingPort, SimTransport, run_link
 from tests.sim.loop import Process, SimClock
-
-
-class _Port(DataPort):
-    """The model finds the effects of a stray access, and the hand-off engine's own simulation checks each access."""
-
-    def require_held(self, write):
-        pass
-
-    require_held_to_read = require_held
-
-    def close(self):
-        for window in self._windows.values():
-            window.closed = True
-            for write in window.landing:
-                write.broken = True
-        super().close()
-        for link in [link for port in self._net.ports.values() for link in port.links if link.target is self]:
-            link.cut()
 
 
 class Sidecar:
@@ -111,7 +93,8 @@ class Sidecar:
         pool = self.pools[name]
         clock = self._clock
         identity = Identity(pool.address, layout, fingerprint)
-        port = net.ports[pool.endpoint.tcp] = _Port(net, self.process, identity, self.arenas[name])
+        # The model finds the effects of a stray access, and the hand-off engine's own simulation checks each access.
+        port = net.ports[pool.endpoint.tcp] = ClosingPort(net, self.process, identity, self.arenas[name])
         policy = Adaptive(layout.blocks) if self._world.plan.seed % 2 else None
         port.store = Store(layout, fingerprint, numbers, clock, port, 0, on_settled, policy=policy)
         transports = {Path.TCP: SimTransport(net, Path.TCP, port)}
