@@ -61,7 +61,7 @@ class WorkerInfo:
     """The worker attached to a daemon.
 
     Attributes:
-        target: gRPC address of the worker's service. Empty if the engine allocates its own blocks (:attr:`gives_blocks`).
+        target: Names a cache pool's worker, and is never called. Empty for a transfer pool's (:attr:`gives_blocks`).
         model: Model name that clients use in requests.
         model_dir: Model directory on the worker's host.
         context: Maximum sequence length in tokens, prompt and completion together.
@@ -95,7 +95,7 @@ class WorkerInfo:
 
     @property
     def gives_blocks(self) -> bool:
-        """Whether the engine allocates the pool's blocks itself. Such an engine, like vLLM, has its own scheduler and API."""
+        """Whether the engine allocates the pool's blocks itself, as it does in a transfer pool."""
         return not self.target
 
 
@@ -134,7 +134,7 @@ class NodeInfo:
 
     Attributes:
         control: gRPC target. For all but a sidecar's primary pool it ends in ``#POOL``.
-        worker: The attached worker. None if there is none, or if the engine allocates the pool's blocks itself.
+        worker: The worker that is attached to a store. None if there is none, and for a transfer pool.
         engine: The engine that routers may send HTTP requests to. Set only on the primary pool, while rank 0 is attached.
         sidecar: Node name of the primary pool of the same sidecar. Empty for a primary pool, except on the further nodes of an
             engine that spans several.

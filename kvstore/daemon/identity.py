@@ -15,9 +15,9 @@ class Purpose(Enum):
     """What a pool is for. The value starts the pool's name."""
 
     PRIMARY = ""
-    """Serves the hand-offs of the engine's first local rank, or all KV of kvferry's reference worker."""
+    """Serves the hand-offs of the engine's first local rank, and has the sidecar's own addresses."""
     TRANSFER = "rank"
-    """Serves the hand-offs of a further local rank, which allocates the blocks."""
+    """Serves the hand-offs of a further local rank."""
     STORE = "store"
     """Caches KV for a group of local ranks."""
     WEIGHTS = "weights"
@@ -29,16 +29,8 @@ class Purpose(Enum):
         return self is not Purpose.WEIGHTS
 
     @property
-    def allocates_blocks(self) -> bool:
-        return self is not Purpose.TRANSFER
-
-    @property
-    def caches_kv(self) -> bool:
-        """Whether the pool keeps KV after its request, and so must follow the cluster's removals and erasures."""
-        return self in (Purpose.PRIMARY, Purpose.STORE)
-
-    @property
     def hands_off(self) -> bool:
+        """Whether a rank allocates the pool's blocks for its hand-offs. Any other pool is a cache."""
         return self in (Purpose.PRIMARY, Purpose.TRANSFER)
 
 

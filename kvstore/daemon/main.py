@@ -23,8 +23,8 @@ from kvferry.common.priority import go_first
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.addresses import complete_addresses
-from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.names import reserve_name
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.security.members import configure_member
 from kvferry.transfer.exchange.loop import ChannelLoop
@@ -97,7 +97,7 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
 
 
 @contextlib.asynccontextmanager
-async def serve(config: DaemonConfig, is_hurried: Callable[[], bool] = lambda: False) -> AsyncIterator[CachePool]:
+async def serve(config: DaemonConfig, is_hurried: Callable[[], bool] = lambda: False) -> AsyncIterator[BasePool]:
     """Run a sidecar inside this context, and yield its primary pool, the one that exists from start-up.
 
     It uses the process's credentials, which :func:`run` chooses. On exit, the disk and object tiers save the blocks that

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
-from typing import Any, cast
+from typing import Any
 
 from kvferry.clock import SystemClock
 from kvferry.common import logs, open_files
@@ -28,7 +28,7 @@ from kvferry.config.common import AUTO_SIZE
 from kvferry.control import OpenRank
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, HandoffReport, Ticket
-from kvferry.kvstore.daemon.attachment.opener import PoolOpener, PoolSpec, choose_disk_bytes, without_tiers
+from kvferry.kvstore.daemon.attachment.opener import PoolOpener, PoolSpec, choose_disk_bytes, configure_transfer_pool
 from kvferry.kvstore.daemon.attachment.refusals import AttachRefusals
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
 from kvferry.kvstore.daemon.cache.pool import CachePool
@@ -49,7 +49,7 @@ from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.kvstore.daemon.replication.drain import Drain
-from kvferry.kvstore.daemon.replication.migration import Migration
+from kvferry.kvstore.daemon.rpc.cache import CACHE_METHODS
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
@@ -88,6 +88,7 @@ class _Pool:
     services: PoolServices
     sockets: SocketDir
     loops: list[Callable[[], Coroutine[Any, Any, None]]]
+    release_arena: Callable[[], Awaitable[None]]
 
 
 class Sidecar:
@@ -147,6 +148,7 @@ class Sidecar:
             self._bucket,
             ensure=self._ensure_pool,
             register=self._register_rank,
+            release_primary_arena=self._release_primary_arena,
             is_running=lambda: bool(self._tasks),
         )
         self._drain: Drain
@@ -154,22 +156,22 @@ class Sidecar:
         """Returns whether a shutdown must not wait any longer for the disk and object tiers."""
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[CachePool]:
+    async def running(self) -> AsyncIterator[BasePool]:
         """Open the sidecar's first pool and the listeners, and yield that pool."""
         config = self._config
         async with self._servers:
             # Serve /health first, so that a liveness probe does not kill a sidecar that is allocating a large pool.
             if config.metrics_listen:
                 await self._servers.enter_async_context(self._exporter.serving(config.metrics_listen))
-            primary = await self._create_pool(PoolSpec(PRIMARY, without_tiers(config) if config.store_bytes else config))
+            primary = await self._create_pool(PoolSpec(PRIMARY, configure_transfer_pool(config)))
             _warn_if_store_cannot_fit(config)
-            node = cast("CachePool", primary.node)
-            migration = cast("Migration", primary.services.migration)
-            self._drain = Drain(node, migration, SystemClock(), self._connector.count_requests)
+            node = primary.node
+            self._drain = Drain(node, SystemClock(), self._connector.count_requests)
             create_prober = partial(Prober, config, self._data_port, self._fabric, self._links.list_ports)
             prober = create_prober(address=node.address, endpoint=node.endpoint, refusals=node.refusals, stalls=self._stalls)
             self._servers.push_async_callback(prober.close)
-            routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(PRIMARY, primary)]
+            methods = [method for method, _ in await self._serve_pool(PRIMARY, primary)]
+            routed = [(method, partial(self._dispatch, method.method)) for method in (*methods, *CACHE_METHODS)]
             daemon: rpc.Handlers = [*routed, (api.LIST_POOLS, self._list_pools)]
             services: list[rpc.Handlers] = [daemon, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
             max_connections = open_files.count_control_connections()
@@ -239,6 +241,9 @@ class Sidecar:
         pool = self._pools[pool_id]
         await self._connector.register(request, pool.node, pool.sockets.engine)
 
+    async def _release_primary_arena(self) -> None:
+        await self._pools[PRIMARY].release_arena()
+
     async def _create_pool(self, spec: PoolSpec) -> _Pool:
         config = spec.config
         name = spec.id.name
@@ -255,18 +260,24 @@ class Sidecar:
                 finally:
                     memory_socket.arena = memory.arena
 
+            def shrink() -> int:
+                try:
+                    return memory.shrink()
+                finally:
+                    memory_socket.arena = memory.arena
+
             # A disk or object tier keeps a reference to the pool's memory, so a pool with one cannot grow or move to another NUMA
             # node.
             has_tiers = bool(config.disk_dir or config.object_url)
             can_grow = not (has_tiers or spec.is_sparse) and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
-            kind: Callable[..., BasePool] = CachePool if purpose.allocates_blocks else BasePool
-            if purpose.caches_kv:
+            kind: Callable[..., BasePool] = BasePool if purpose.hands_off else CachePool
+            if purpose is Purpose.STORE:
                 kind = partial(kind, order=self._order)
             if has_tiers:
                 hung = await find_hung(spec.disk_dirs)
                 config = await choose_disk_bytes(config, spec.disk_dirs, hung)
-                if not is_primary:  # The disks may still hold deleted data, so they must not open before its records are loaded.
-                    await self._ordering.storage.wait_until_loaded()
+                # The disks may still hold deleted data, so they must not open before its records are loaded.
+                await self._ordering.storage.wait_until_loaded()
                 arena = memory.arena.array
                 opening = partial(open_tiers, config, arena, stack, disk_dirs=spec.disk_dirs, hung=hung, floors=self._bucket)
                 kind = partial(kind, open_tiers=lambda pool: opening(state=pool.state, gate=pool.gate, costs=pool.costs))
@@ -291,8 +302,9 @@ class Sidecar:
             services = PoolServices(node, directory, SystemRandom(), self._connector.send_pull)
             if purpose.holds_kv:
                 services.on_attach = partial(self._refusals.record, name)
-            pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.state, node.mappings), services.run])
-            if purpose.caches_kv and isinstance(node, CachePool):
+            pool = _Pool(node, services, sockets, [services.run], partial(node.release_arena, shrink, grow))
+            pool.loops.append(partial(memory_socket.run, node.state, node.mappings))
+            if purpose is Purpose.STORE and isinstance(node, CachePool):
                 self._ordering.add_pool(node.gate)
                 pool.loops.append(FreeMemory(node.state, self._order, node.leftovers).run)
             if memory.growth is not None:
@@ -371,7 +383,7 @@ class Sidecar:
         if handlers is None:
             raise PeerUnavailableError(f"{self._config.node} has no pool {call.route!r}", why="its rank has not attached")
         if method not in handlers:
-            raise ProtocolError(f"the pool {call.route} does not support {method}", why="the engine manages block allocation")
+            raise ProtocolError(f"the pool {call.route!r} does not support {method}", why="it is not a store")
         return handlers[method](request, call)
 
     def _serve_pull(self, route: str, pull: StorePull, ticket: Ticket | None, on_sent: OnSent) -> Awaitable[PullAnswer]:

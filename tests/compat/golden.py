@@ -13,7 +13,7 @@ from kvferry.layout import Axis, Layout
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
 from tests.compat import snapshots
-from tests.support.daemons import Daemon, Worker, directory_server, worker_info
+from tests.support.daemons import StoreDaemon, Worker, directory_server, worker_info
 
 ENGINES = ("reference", "vllm")
 NUM_BLOCKS = 8
@@ -58,7 +58,7 @@ async def run_daemon(folder, engine):
     """Run a daemon process with its tiers in ``folder``/disk and ``folder``/objects, and attach a worker."""
     flags = (f"--disk-dir={folder}/disk", f"--disk-bytes={NUM_BLOCKS * 4160}", f"--object-url=file://{folder}/objects")
     async with directory_server(folder / "dir.sock", knows_blocks=True) as directory:
-        daemon = Daemon("n", folder, f"unix:{folder}/dir.sock", *flags)
+        daemon = StoreDaemon("n", folder, f"unix:{folder}/dir.sock", *flags)
         try:
             await daemon.ready(directory)
             async with Worker(daemon.socket_dir, load_worker(engine)) as worker:

@@ -12,7 +12,7 @@ from pathlib import Path
 from kvferry.control import Acquire
 from kvferry.proto.codec import api
 from tests.compat import sharded, snapshots
-from tests.support.daemons import Daemon, Worker, directory_server, eventually, worker_info
+from tests.support.daemons import StoreDaemon, Worker, directory_server, eventually, worker_info
 
 
 async def record_rank(sockets, folder, case, layout, fingerprint):
@@ -21,7 +21,7 @@ async def record_rank(sockets, folder, case, layout, fingerprint):
     disk = sharded.locate_disk(folder, layout.tp_rank)
     flags = (f"--disk-dir={disk}", f"--disk-bytes={len(keys) * 4160}", f"--object-url=file://{folder}/objects")
     async with directory_server(sockets / "dir.sock", knows_blocks=True) as directory:
-        daemon = Daemon("n", sockets, f"unix:{sockets}/dir.sock", *flags)
+        daemon = StoreDaemon("n", sockets, f"unix:{sockets}/dir.sock", *flags)
         try:
             await daemon.ready(directory)
             async with Worker(daemon.socket_dir, worker_info(layout=layout, fingerprint=fingerprint)) as worker:

@@ -92,7 +92,7 @@ class HybridEngine:
 
     def __init__(self, sidecar):
         self.worker = Worker(sidecar, num_ranks=2)
-        self._arena, _ = attach_memory(sidecar.path / POOL, self.worker.attached, 30)
+        self._arena = attach_memory(sidecar.path / POOL, self.worker.attached, 30)
         layout = self.worker.attached.layout
         pages = self._arena.array[: layout.pool_bytes].reshape(layout.layers, layout.tensors, layout.blocks, -1)
         self._blocks = np.moveaxis(pages, 2, 0)

@@ -3,14 +3,20 @@
 import contextlib
 import shutil
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from kvferry.config import DaemonConfig
 from kvferry.keys import namespace_label
+from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.directory.placements import InventoryReport, Replica
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records, tenant_of
 from kvferry.kvstore.redis_directory import RedisDirectory
+from kvferry.workers.reference.model import PAGE_TOKENS
+from kvferry.workers.reference.scheduler import Sequence
+from kvferry.workers.reference.store import PrefixStore
 from tests.compat import golden, snapshots
 from tests.kvstore.directory.redis_rig import SingleRig
 from tests.support.daemons import eventually
@@ -50,6 +56,34 @@ async def test_daemon_restores_blocks_that_earlier_releases_stored(tmp_path, rel
         use = getattr(await daemon.status(), tier)
         assert use.restored > 0
         assert use.damaged == 0
+
+
+@pytest.mark.parametrize("tier", ["disk", "objects"])
+async def test_reference_engine_loads_all_blocks_that_it_stored_in_the_latest_release(tmp_path, tier):
+    """Its sidecar has the flags that it had then, without ``--store-bytes``."""
+    shutil.copytree(snapshots.RELEASED / snapshots.LATEST / "reference" / tier, tmp_path / tier)
+    worker = golden.load_worker("reference")
+    layout = worker.layout
+    spec = SimpleNamespace(layout=layout, fingerprint=worker.fingerprint)
+    stored = np.frombuffer(golden.make_content(layout), np.int32).reshape(golden.NUM_BLOCKS, *layout.pool_shape[:2], -1)
+    expected = np.moveaxis(stored, 0, 2).reshape(*layout.pool_shape[:2], -1, layout.heads, layout.head_dim)
+    num_tokens = expected.shape[2]
+    sequence = Sequence(golden.TOKENS)
+    sequence.blocks = list(range(num_tokens // PAGE_TOKENS))
+    kv = np.zeros((*expected.shape[:2], len(sequence.blocks), PAGE_TOKENS, *expected.shape[3:]), np.int32)
+    tiers = {"disk_dir": tmp_path / "disk", "disk_bytes": golden.NUM_BLOCKS * 4160, "object_url": f"file://{tmp_path}/objects"}
+    async with serve(DaemonConfig(node="n", socket_dir=tmp_path / "n", pool_bytes=64 << 10, **tiers)):
+        store = PrefixStore(spec, layout.block_tokens, tmp_path / "n")
+        await store.open()
+
+        async def is_hit():
+            return await store.load(kv, sequence, golden.NAMESPACE, "r") == num_tokens
+
+        try:
+            await eventually(is_hit, "all blocks are cache hits", 45)
+        finally:
+            await store.shut_down()
+    assert np.array_equal(kv.reshape(expected.shape), expected)
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from kvferry.types import OwnerId, Role
 from tests.kvstore.daemon.local_sidecars import store
 from tests.kvstore.directory.holders import draw_keys
 from tests.support import released
-from tests.support.daemons import Daemon, Worker, directory_server, eventually, worker_info
+from tests.support.daemons import Daemon, StoreDaemon, Worker, directory_server, eventually, worker_info
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("plaintext")]
 
@@ -28,13 +28,14 @@ async def test_read_between_releases_is_a_miss_whose_reason_is_the_version(tmp_p
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
         daemons = []
         for name, is_old in (("source", is_source_old), ("reader", not is_source_old)):
-            daemons.append(Daemon(name, tmp_path, f"unix:{socket}", *flags, pool_bytes=1 << 20, within=within if is_old else ()))
+            kind = Daemon if is_old else StoreDaemon
+            daemons.append(kind(name, tmp_path, f"unix:{socket}", *flags, pool_bytes=1 << 20, within=within if is_old else ()))
             stack.push_async_callback(daemons[-1].close)
         source, reader = daemons
         for daemon in daemons:
             await daemon.ready(directory)
-        writer = await stack.enter_async_context(Worker(source.socket_dir, INFO))
-        worker = await stack.enter_async_context(Worker(reader.socket_dir, INFO))
+        writer = await stack.enter_async_context(Worker(source.socket_dir, INFO, is_released=is_source_old))
+        worker = await stack.enter_async_context(Worker(reader.socket_dir, INFO, is_released=not is_source_old))
         await store(writer, "read", keys, seed=1)
 
         async def is_refused():

@@ -7,6 +7,7 @@ import fcntl
 import mmap
 import os
 import socket
+import struct
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -21,7 +22,6 @@ from kvferry.kvstore.machine_memory import Available, HugePages, available_memor
 from tests.support import linux
 
 MIB = 1 << 20
-DOORBELL = (linux.memfd_create("ring"), os.eventfd(0))
 
 
 def serve_once(path: Path, arena: Arena | None) -> threading.Thread:
@@ -34,7 +34,7 @@ def serve_once(path: Path, arena: Arena | None) -> threading.Thread:
         client, _ = listener.accept()
         with client, listener:
             if arena is not None:
-                send_arena(client, arena, 3, DOORBELL)
+                send_arena(client, arena, 3)
 
     thread = threading.Thread(target=answer)
     thread.start()
@@ -44,14 +44,8 @@ def serve_once(path: Path, arena: Arena | None) -> threading.Thread:
 def test_creator_and_attacher_of_an_arena_share_the_same_memory(tmp_path: Path) -> None:
     ours = create_arena(MIB + 1, None)
     thread = serve_once(tmp_path / "memory.sock", ours)
-    memory = attach_arena(tmp_path / "memory.sock", ours.size, 3, 60)
-    theirs = memory.arena
+    theirs = attach_arena(tmp_path / "memory.sock", ours.size, 3, 60)
     thread.join()
-    os.eventfd_write(memory.event_fd, 7)
-    assert os.eventfd_read(DOORBELL[1]) == 7, "the doorbell comes with it"
-    assert os.fstat(memory.ring_fd).st_ino == os.fstat(DOORBELL[0]).st_ino
-    os.close(memory.event_fd)
-    os.close(memory.ring_fd)
     theirs.array[12345] = 77
     assert (ours.array[12345], ours.size % 4096, len(theirs.array)) == (77, 0, ours.size)
     assert ours.size >= MIB + 1
@@ -248,6 +242,23 @@ def test_failed_or_refused_attach_is_a_typed_error(tmp_path: Path) -> None:
     with pytest.raises(PeerUnavailableError, match="own user only"):
         attach_arena(tmp_path / "closed.sock", MIB, 3, 60)
     thread.join()
+
+
+def test_sidecar_with_another_version_of_the_memory_socket_is_refused_as_such(tmp_path: Path) -> None:
+    def answer_with_three_descriptors() -> None:
+        with listener.accept()[0] as client:
+            socket.send_fds(client, [struct.pack("<4sIQQ", b"kvfm", 2, MIB, 3)], [ours.fd] * 3)
+
+    ours = create_arena(MIB, None)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(tmp_path / "memory.sock"))
+        listener.listen()
+        thread = threading.Thread(target=answer_with_three_descriptors)
+        thread.start()
+        with pytest.raises(ProtocolError, match="same kvferry version"):
+            attach_arena(tmp_path / "memory.sock", MIB, 3, 60)
+        thread.join()
+    ours.close()
 
 
 def test_mapping_shared_memory_of_the_wrong_size_or_session_fails_without_leaking_a_descriptor(tmp_path: Path) -> None:

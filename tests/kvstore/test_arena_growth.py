@@ -33,12 +33,12 @@ async def host(tmp_path, monkeypatch):
         return create_arena(nbytes, arena_dir, **options)
 
     @contextlib.asynccontextmanager
-    async def attach(nbytes=None):
+    async def attach(nbytes):
         async def is_vacant():
             return node.state.session_or_none is None
 
         await eventually(is_vacant, "the previous worker has left")
-        info = replace(worker_info(layout=LAYOUT.sized(nbytes)), target="") if nbytes else worker_info()
+        info = replace(worker_info(layout=LAYOUT.sized(nbytes)), target="")
         async with Worker(config.socket_dir, info) as worker:
             yield worker
 
@@ -78,6 +78,7 @@ async def test_pool_is_still_usable_after_a_failed_attempt_to_grow_its_memory(ho
             pass
     assert host.count_bytes() == min(MIB, allowance)
     host.allowance = MIB
-    async with host.attach() as worker:
+    async with host.attach(MIB) as worker:
         assert worker.arena.size == MIB
-        assert len((await worker.acquire("r/prefill", 3)).blocks) == 3
+        worker.arena.array[:] = 1
+        assert host.count_bytes() == MIB

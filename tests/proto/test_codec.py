@@ -16,7 +16,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry import control, errors
-from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.errors import (
     DeadlineExceededError,
     InternalError,
@@ -27,13 +26,12 @@ from kvferry.errors import (
     Reason,
     error_class,
 )
-from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
 from kvferry.node import NodeStatus
 from kvferry.proto.codec import api, places, rpc
 from kvferry.proto.codec.errors import CODES
 from kvferry.stored import Lookup, StoredPrompts
-from kvferry.types import BlockId, OwnerId, Path, RequestId
+from kvferry.types import BlockId, OwnerId, Path
 from tests.proto.example_messages import kinds
 from tests.transfer.layouts import any_layouts
 
@@ -80,8 +78,6 @@ def _same(one: Any, other: Any) -> bool:
 
 
 def _strategy(value: type) -> st.SearchStrategy[Any]:
-    if value is control.DecodeWork:
-        return st.builds(control.DecodeWork, token_ids=st.lists(_UINT32, min_size=2).map(tuple), prompt_tokens=st.just(1))
     if value is control.Seal:
         return st.lists(st.tuples(_UINT32, st.binary()), max_size=3).map(
             lambda pairs: control.Seal(OwnerId("o"), tuple(BlockId(b) for b, _ in pairs), tuple(k for _, k in pairs))  # type: ignore[misc]
@@ -92,14 +88,8 @@ def _strategy(value: type) -> st.SearchStrategy[Any]:
 
 
 VALUES: dict[str, type] = {
-    "OpenGrant": control.OpenGrant,
-    "RevokeGrant": control.RevokeGrant,
     "Acquire": control.Acquire,
-    "Extend": control.Extend,
     "Seal": control.Seal,
-    "AwaitGrant": control.AwaitGrant,
-    "Push": control.PushOpen,
-    "Decode": control.DecodeWork,
     "Announce": control.Announce,
     "Drain": control.Drain,
     "FindBlocks": control.FindBlocks,
@@ -107,7 +97,6 @@ VALUES: dict[str, type] = {
     "FetchBlocks": control.FetchBlocks,
     "ListPrompts": control.ListPrompts,
     "PinPrompt": control.PinPrompt,
-    "GetPromptKeys": control.PromptKeys,
 }
 
 
@@ -137,16 +126,6 @@ def test_block_listings_survive_the_wire(prompts: StoredPrompts, lookups: tuple[
         assert wire.read(wire.message.FromString(wire.write(value).SerializeToString())) == value  # type: ignore[arg-type]
 
 
-_REPORTS = st.builds(HandoffReport, detail=st.sampled_from(["", "pure-Python fallback"]))
-
-
-@given(st.one_of(st.builds(Token, token_id=_UINT32), _REPORTS), _UINT32)
-def test_prefill_outputs_survive_the_wire(output: Any, cached: int) -> None:
-    wire = api.PREFILL.response
-    value = control.PrefillOutput(output, cached)
-    assert wire.read(wire.message.FromString(wire.write(value).SerializeToString())) == value
-
-
 def test_every_error_reason_has_a_grpc_code_and_every_rpc_matches_its_proto_definition() -> None:
     assert set(CODES) == set(Reason)
     for method in RPCS:
@@ -161,7 +140,7 @@ def test_every_error_reason_has_a_grpc_code_and_every_rpc_matches_its_proto_defi
 @pytest.mark.parametrize(
     ("method", "places"),
     [
-        (api.OPEN_GRANT, ["request", "namespace"]),
+        (api.LEASE, ["owner"]),
         (api.FETCH_BLOCKS, ["source.node", "source.incarnation"]),
     ],
     ids=lambda value: getattr(value, "method", None),
@@ -211,68 +190,66 @@ async def test_rpc_error_with_a_very_long_message_still_reaches_the_caller(tmp_p
 async def test_errors_keep_their_type_across_the_wire(tmp_path: FilePath) -> None:
     full = OutOfBlocksError("no blocks", where=errors.Where(stage=errors.Stage.GRANT), why="3 free, 5 needed", hint="Wait.")
 
-    async def extend(request: control.Extend, call: rpc.Call) -> tuple[BlockId, ...]:
-        if request.blocks == 1:
+    async def lease(request: control.Lease, call: rpc.Call) -> tuple[BlockId, ...]:
+        if request.owner == "full":
             raise full
-        if request.blocks == 2:
+        if request.owner == "defect":
             raise RuntimeError("a defect")
         remaining = call.remaining_seconds()
         assert remaining is not None
         assert remaining < 8.92  # what is left for the way back is off; below 10 s gRPC rounds up to hundredths
         return (BlockId(7),)
 
-    async def decode(request: control.DecodeWork, call: rpc.Call) -> AsyncIterator[Token]:
-        yield Token(1)
+    async def follow(request: control.Empty, call: rpc.Call) -> AsyncIterator[tuple[bytes, ...]]:
+        yield (b"key",)
         raise full
 
     target = f"unix:{tmp_path / 's'}"
-    server = await rpc.new_server([[(api.EXTEND, extend)], [(api.DECODE, decode)]])
+    server = await rpc.new_server([[(api.LEASE, lease), (api.AWAIT_EVICTIONS, follow)]])
     rpc.bind(server, target)
     await server.start()
     channel = rpc.connect(target)
     try:
-        assert await rpc.call(channel, api.EXTEND, control.Extend(OwnerId("o"), 3), 9, "peer") == (7,)
+        assert await rpc.call(channel, api.LEASE, control.Lease(OwnerId("o"), ()), 9, "peer") == (7,)
         with pytest.raises(OutOfBlocksError) as caught:
-            await rpc.call(channel, api.EXTEND, control.Extend(OwnerId("o"), 1), 60, "peer")
+            await rpc.call(channel, api.LEASE, control.Lease(OwnerId("full"), ()), 60, "peer")
         assert _same(caught.value, full)
         with pytest.raises(InternalError, match="a defect"):
-            await rpc.call(channel, api.EXTEND, control.Extend(OwnerId("o"), 2), 60, "peer")
-        work = control.DecodeWork(RequestId("r"), "", (1, 2), 1, SamplingParams(), 1, 1)  # type: ignore[arg-type]
-        tokens = rpc.stream(channel, api.DECODE, work, 60, "peer")
-        assert await anext(tokens) == Token(1)
+            await rpc.call(channel, api.LEASE, control.Lease(OwnerId("defect"), ()), 60, "peer")
+        evictions = rpc.stream(channel, api.AWAIT_EVICTIONS, control.Empty(), 60, "peer")
+        assert await anext(evictions) == (b"key",)
         with pytest.raises(OutOfBlocksError):
-            await anext(tokens)
+            await anext(evictions)
     finally:
         await server.stop(0)
     with pytest.raises((PeerUnavailableError, DeadlineExceededError), match="peer"):
-        await rpc.call(channel, api.EXTEND, control.Extend(OwnerId("o"), 3), 1, "peer")
+        await rpc.call(channel, api.LEASE, control.Lease(OwnerId("o"), ()), 1, "peer")
     await channel.close()
 
 
 async def test_channel_closed_during_a_call_raises_peer_unavailable_instead_of_cancellation(tmp_path: FilePath) -> None:
     never = asyncio.Event()
 
-    async def extend(request: control.Extend, call: rpc.Call) -> tuple[BlockId, ...]:
+    async def lease(request: control.Lease, call: rpc.Call) -> tuple[BlockId, ...]:
         await never.wait()
         return ()
 
-    async def decode(request: control.DecodeWork, call: rpc.Call) -> AsyncIterator[Token]:
-        yield Token(1)
+    async def follow(request: control.Empty, call: rpc.Call) -> AsyncIterator[tuple[bytes, ...]]:
+        yield (b"key",)
         await never.wait()
 
     target = f"unix:{tmp_path / 's'}"
-    server = await rpc.new_server([[(api.EXTEND, extend)], [(api.DECODE, decode)]])
+    server = await rpc.new_server([[(api.LEASE, lease), (api.AWAIT_EVICTIONS, follow)]])
     rpc.bind(server, target)
     await server.start()
     channel = rpc.connect(target)
-    work = control.DecodeWork(RequestId("r"), "", (1, 2), 1, SamplingParams(), 1, 1)  # type: ignore[arg-type]
-    tokens = rpc.stream(channel, api.DECODE, work, 60, "peer")
-    assert await anext(tokens) == Token(1)
-    wanted = control.Extend(OwnerId("o"), 1)
-    given_up = asyncio.create_task(rpc.call(channel, api.EXTEND, wanted, 60, "peer"))
+    evictions = rpc.stream(channel, api.AWAIT_EVICTIONS, control.Empty(), 60, "peer")
+    assert await anext(evictions) == (b"key",)
+    wanted = control.Lease(OwnerId("o"), ())
+    given_up = asyncio.create_task(rpc.call(channel, api.LEASE, wanted, 60, "peer"))
     lost = [
-        asyncio.create_task(rpc.call(channel, api.EXTEND, wanted, 60, "peer")),
-        asyncio.ensure_future(anext(tokens)),
+        asyncio.create_task(rpc.call(channel, api.LEASE, wanted, 60, "peer")),
+        asyncio.ensure_future(anext(evictions)),
     ]
     await asyncio.sleep(0.1)  # they are on their way
     given_up.cancel()
@@ -292,7 +269,7 @@ async def test_rpc_that_frees_blocks_is_served_even_when_too_many_allocation_rpc
     waiting = asyncio.Event()
     over = asyncio.Event()
 
-    async def extend(request: control.Extend, call: rpc.Call) -> tuple[BlockId, ...]:
+    async def lease(request: control.Lease, call: rpc.Call) -> tuple[BlockId, ...]:
         waiting.set()
         await over.wait()
         return ()
@@ -302,19 +279,19 @@ async def test_rpc_that_frees_blocks_is_served_even_when_too_many_allocation_rpc
         return control.Empty()
 
     target = f"unix:{tmp_path / 's'}"
-    server = await rpc.new_server([[(api.EXTEND, extend), (api.RELEASE, release)]])
+    server = await rpc.new_server([[(api.LEASE, lease), (api.RELEASE, release)]])
     rpc.bind(server, target)
     await server.start()
     channel = rpc.connect(target)
-    wanted = control.Extend(OwnerId("o"), 1)
-    first = asyncio.create_task(rpc.call(channel, api.EXTEND, wanted, 30, "peer"))
+    wanted = control.Lease(OwnerId("o"), ())
+    first = asyncio.create_task(rpc.call(channel, api.LEASE, wanted, 30, "peer"))
     await waiting.wait()
     with pytest.raises(OverloadedError) as refused:
-        await rpc.call(channel, api.EXTEND, wanted, 30, "peer")
+        await rpc.call(channel, api.LEASE, wanted, 30, "peer")
     assert told in refused.value.why
     await rpc.call(channel, api.RELEASE, OwnerId("o"), 30, "peer")
     assert await first == ()
-    assert await rpc.call(channel, api.EXTEND, wanted, 30, "peer") == ()
+    assert await rpc.call(channel, api.LEASE, wanted, 30, "peer") == ()
     await channel.close()
     await server.stop(0)
 

@@ -38,8 +38,8 @@ def test_unknown_enum_number_is_refused():
 
 def test_codec_definition_that_would_drop_a_field_or_a_validation_is_refused():
     with pytest.raises(KeyError, match="added"):
-        derive(daemon_pb2.ExtendRequest, make_dataclass("Extend", [("owner", str), ("added", int)]))
+        derive(daemon_pb2.SealRequest, make_dataclass("Seal", [("owner", str), ("added", int)]))
     with pytest.raises(TypeError, match="no field owners"):
-        derive(daemon_pb2.ExtendRequest, control.Extend, owners=str)
+        derive(daemon_pb2.SealRequest, control.Seal, owners=str)
     with pytest.raises(TypeError, match="before the messages that contain it"):
         register(derive(daemon_pb2.StoredPrompt, StoredPrompt))

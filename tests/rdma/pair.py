@@ -1,4 +1,4 @@
-"""Daemons on two hosts, with a worker beside each, that hand prompts from one to the other."""
+"""Daemons on two hosts, with a rank beside each, that hand prompts from one to the other."""
 
 from __future__ import annotations
 
@@ -8,17 +8,15 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
-
 from kvferry.handoff import HandoffReport
 from kvferry.layout import DType, Layout
-from kvferry.types import RequestId, Role, decode_owner, prefill_owner
 from tests.rdma.hosts import Host
-from tests.support.daemons import Daemon, Worker, directory_server, worker_info
+from tests.support.daemons import Daemon, directory_server
+from tests.support.ranks import Rank, allow_unix_addresses, open_rank
 
 LAYOUT = Layout(layers=4, tensors=2, heads=4, head_dim=32, dtype=DType.FLOAT32, block_tokens=16)
 POOL_BYTES = 4 << 20
-TOKENS = 300
+TOKENS = 304
 CONTEXT = 512
 SECONDS = 60.0
 LIMITED = ("setpriv", "--bounding-set=-ipc_lock", "prlimit", "--memlock=1048576:1048576")
@@ -29,28 +27,14 @@ LIMITED = ("setpriv", "--bounding-set=-ipc_lock", "prlimit", "--memlock=1048576:
 class Pair:
     source: Daemon
     target: Daemon
-    prefill: Worker
-    decode: Worker
+    prefill: Rank
+    decode: Rank
 
-    async def hand_off(self, request: str, hold: asyncio.Event | None = None, tokens: int = TOKENS) -> HandoffReport:
-        """All of a prompt, layer by layer; checked on arrival, and free on both sides afterwards.
-
-        With ``hold`` half of it waits until that is set.
-        """
-        owner = prefill_owner(RequestId(request))
-        ticket = await self.target.open_grant(request, tokens, seconds=SECONDS)
-        source = (await self.prefill.acquire(owner, LAYOUT.blocks_for(tokens))).blocks
-        try:
-            self.prefill.fill(source, seed=len(request))
-            spans = self.prefill.layer_by_layer(tokens, chunk=128)
-            half = len(spans) // 2
-            report = await self.prefill.push(owner, ticket, spans[:half], hold, spans[half:], SECONDS)
-            blocks = await self.decode.await_grant(ticket)
-            assert np.array_equal(self.decode.tokens(blocks, tokens), self.prefill.tokens(source, tokens))
-            await self.decode.release(decode_owner(RequestId(request)))
-            return report
-        finally:
-            await self.prefill.release(owner)
+    async def hand_off(self, hold: asyncio.Event | None = None, tokens: int = TOKENS) -> HandoffReport:
+        """Hand off a new prompt, and check it on arrival. With ``hold``, half of it waits until that is set."""
+        num_blocks = LAYOUT.blocks_for(tokens)
+        self.prefill.fill(num_blocks)
+        return await self.prefill.hand_off(self.decode, num_blocks, hold=hold, seconds=SECONDS)
 
 
 @contextlib.asynccontextmanager
@@ -86,8 +70,8 @@ async def daemons(
         for daemon in started:
             await daemon.ready(directory)
         source, target = started
-        prefill = await stack.enter_async_context(Worker(source.socket_dir, worker_info(Role.PREFILL, LAYOUT, context)))
-        decode = await stack.enter_async_context(Worker(target.socket_dir, worker_info(Role.DECODE, LAYOUT, context)))
-        for worker in (prefill, decode):
-            worker.arena.touch()  # One system call costs less than the page faults.
+        stack.enter_context(allow_unix_addresses())
+        num_blocks = LAYOUT.blocks_for(context)
+        prefill = await stack.enter_async_context(open_rank(source.socket_dir, LAYOUT, num_blocks, pool_bytes))
+        decode = await stack.enter_async_context(open_rank(target.socket_dir, LAYOUT, num_blocks, pool_bytes))
         yield Pair(source, target, prefill, decode)

@@ -12,10 +12,9 @@ import numpy as np
 import pytest
 
 from kvferry.errors import KvferryError, PeerUnavailableError
-from kvferry.types import OwnerId, RequestId, decode_owner
 from kvferry.types import Path as DataPath
 from tests.rdma.hosts import Host, resources
-from tests.rdma.pair import LAYOUT, LIMITED, POOL_BYTES, SECONDS, TOKENS, daemons
+from tests.rdma.pair import LIMITED, POOL_BYTES, SECONDS, daemons
 from tests.support.daemons import all_free, eventually
 
 
@@ -28,13 +27,13 @@ async def test_hand_offs_recover_when_a_cable_is_pulled_and_put_back(
     """What was under way fails in time, or goes on; then all is as before, without a restart."""
     a, _ = hosts
     async with daemons(tmp_path, hosts) as pair:
-        await pair.hand_off("before")
-        there = pair.decode.pages().copy()
+        await pair.hand_off()
+        there = pair.decode.kv.copy()
         rest = asyncio.Event()
-        moving = asyncio.create_task(pair.hand_off("cut", rest))
+        moving = asyncio.create_task(pair.hand_off(rest))
 
         async def some_have_arrived() -> bool:
-            return not np.array_equal(pair.decode.pages(), there)
+            return not np.array_equal(pair.decode.kv, there)
 
         await eventually(some_have_arrived, "pages on their way", SECONDS)
         a.set_link(up=False)
@@ -48,9 +47,8 @@ async def test_hand_offs_recover_when_a_cable_is_pulled_and_put_back(
 
         async def works() -> bool:
             try:
-                return (await pair.hand_off("after")).path is DataPath.RDMA
+                return (await pair.hand_off()).path is DataPath.RDMA
             except KvferryError:
-                await pair.decode.release(decode_owner(RequestId("after")))  # the target may not have heard that it failed
                 return False
 
         await eventually(works, "hand-offs work again", SECONDS)
@@ -61,17 +59,19 @@ async def test_killed_receiver_fails_the_handoff_and_leaks_no_blocks_or_rdma_res
 ) -> None:
     before = [resources(host) for host in hosts]
     async with daemons(tmp_path, hosts) as pair:
-        await pair.hand_off("before")
+        await pair.hand_off()
         hold = asyncio.Event()
-        ticket = await pair.target.open_grant("r", TOKENS, seconds=SECONDS)
-        await pair.prefill.acquire(OwnerId("s"), LAYOUT.blocks_for(TOKENS))
-        spans = pair.prefill.layer_by_layer(TOKENS, chunk=128)
-        moving = asyncio.create_task(pair.prefill.push(OwnerId("s"), ticket, spans, hold))
-        await asyncio.sleep(0.1)
+        there = pair.decode.kv.copy()
+        moving = asyncio.create_task(pair.hand_off(hold))
+
+        async def some_have_arrived() -> bool:
+            return not np.array_equal(pair.decode.kv, there)
+
+        await eventually(some_have_arrived, "pages on their way", SECONDS)
         pair.target.kill()
+        hold.set()
         with pytest.raises(PeerUnavailableError):
             await moving
-        await pair.prefill.release(OwnerId("s"))
         assert await all_free(pair.source)
         assert resources(hosts[1]) == before[1], "the kernel has taken back what the dead process had"
         assert await pair.source.stop() == 0
@@ -83,7 +83,7 @@ async def test_sidecar_that_cannot_lock_its_pool_falls_back_to_tcp(
     limited: str, tmp_path: Path, hosts: tuple[Host, Host]
 ) -> None:
     async with daemons(tmp_path, hosts, "allow=rdma,tcp", limited) as pair:
-        report = await pair.hand_off("r")
+        report = await pair.hand_off()
         assert report.path is DataPath.TCP
         assert ("the peer reports" in report.detail) is (limited == "d")
         said = [line for line in (tmp_path / f"{limited}.log").read_text().splitlines() if "RDMA is unavailable" in line]

@@ -13,7 +13,6 @@ import pytest
 from kvferry.errors import PeerUnavailableError
 from kvferry.node import RailUse
 from kvferry.types import Path as DataPath
-from kvferry.types import RequestId, decode_owner
 from tests.rdma.hosts import railed_hosts, two_hosts
 from tests.rdma.pair import LAYOUT, SECONDS, daemons
 from tests.support.daemons import Control, all_free, eventually
@@ -48,19 +47,19 @@ async def are_up(daemon: Control, *ports: bool) -> None:
 async def test_handoff_survives_the_loss_of_one_rdma_port_and_the_port_is_used_again_once_it_recovers(tmp_path: Path) -> None:
     with railed_hosts(FAST, FAST) as (hosts, cables):
         async with large_daemons(tmp_path, hosts) as pair:
-            await pair.hand_off("before", tokens=TOKENS)
+            await pair.hand_off(tokens=TOKENS)
             before = await uses(pair.source)
             assert [use.port for use in before] == ["rxe_C1/1", "rxe_C2/1"]
             assert all(use.sent_bytes for use in before)
             assert sum(use.sent_bytes for use in before) == BYTES
             await are_up(pair.source, True, True)
 
-            there = pair.decode.pages()[..., 0, 0].copy()
+            there = pair.decode.kv[..., 0, 0].copy()
             rest = asyncio.Event()
-            moving = asyncio.create_task(pair.hand_off("cut", rest, TOKENS))
+            moving = asyncio.create_task(pair.hand_off(rest, TOKENS))
 
             async def some_have_arrived() -> bool:
-                return not np.array_equal(pair.decode.pages()[..., 0, 0], there)
+                return not np.array_equal(pair.decode.kv[..., 0, 0], there)
 
             await eventually(some_have_arrived, "pages on their way", SECONDS)
             cables[1].set_link(up=False)
@@ -72,7 +71,7 @@ async def test_handoff_survives_the_loss_of_one_rdma_port_and_the_port_is_used_a
 
             cables[1].set_link(up=True)
             await are_up(pair.source, True, True)
-            await pair.hand_off("after", tokens=TOKENS)
+            await pair.hand_off(tokens=TOKENS)
             assert (await uses(pair.source))[1].sent_bytes > cut.sent_bytes
             assert await all_free(pair.source)
             assert await all_free(pair.target)
@@ -91,9 +90,8 @@ async def test_port_without_a_route_is_not_used(is_cut: bool, tmp_path: Path) ->
             async def works() -> bool:
                 """On a busy machine the time to connect may be over before the second port is tried."""
                 try:
-                    return (await pair.hand_off("r", tokens=TOKENS // 8)).path is DataPath.RDMA
+                    return (await pair.hand_off(tokens=TOKENS // 8)).path is DataPath.RDMA
                 except PeerUnavailableError:
-                    await pair.decode.release(decode_owner(RequestId("r")))  # the target has not heard that it failed
                     return False
 
             await eventually(works, "a hand-off by the other port", SECONDS)
@@ -105,11 +103,11 @@ async def test_a_slow_port_gets_less_of_a_hand_off(tmp_path: Path) -> None:
     """Of one, too, that fits into the queues of both."""
     with railed_hosts(SLOW, FAST) as (hosts, _):
         async with large_daemons(tmp_path, hosts) as pair:
-            await pair.hand_off("how fast are they?", tokens=TOKENS)
+            await pair.hand_off(tokens=TOKENS)
             sent: list[tuple[int, int]] = []
             while len(sent) < 5:
                 before = await uses(pair.source)
-                await pair.hand_off("r", tokens=TOKENS // 2)
+                await pair.hand_off(tokens=TOKENS // 2)
                 after = await uses(pair.source)
                 if [use.broken for use in after] == [use.broken for use in before]:  # else the other had to take all
                     slow, fast = (new.sent_bytes - old.sent_bytes for new, old in zip(after, before, strict=True))

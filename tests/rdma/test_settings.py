@@ -32,7 +32,7 @@ async def test_sidecar_rdma_flags_appear_in_the_sent_packets(tmp_path, hosts):
         with hosts[1].start(sys.executable, "-S", "-c", CAPTURE, hosts[1].netdev) as capture:
             try:
                 capture.stdout.readline()
-                report = await pair.hand_off("r")
+                report = await pair.hand_off()
                 packets = json.loads(capture.communicate(timeout=SECONDS)[0])
             finally:
                 capture.kill()

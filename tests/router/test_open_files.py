@@ -13,10 +13,10 @@ import pytest
 from kvferry.control import Empty
 from kvferry.errors import OverloadedError, PeerUnavailableError
 from kvferry.proto.codec import api, rpc
-from kvferry.types import OwnerId
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import ANSWER, REQUEST, FakeVllm, free_port, listening
-from tests.support.daemons import ROOT, Daemon, Worker, directory_server, processes, worker_info
+from tests.support.daemons import ROOT, Daemon, Worker, directory_server, processes, rank_info
+from tests.support.ranks import open_rank
 
 pytestmark = pytest.mark.slow
 
@@ -143,7 +143,7 @@ async def test_a_sidecar_keeps_descriptors_for_its_control_port(tmp_path):
         daemon = Daemon("p", tmp_path, f"unix:{path}", within=("prlimit", f"--nofile=64:{LIMIT}"))
         try:
             host, _, port = (await daemon.ready(directory)).endpoint.tcp.rpartition(":")
-            async with Worker(daemon.socket_dir, worker_info()), contextlib.AsyncExitStack() as stack:
+            async with Worker(daemon.socket_dir, rank_info()), contextlib.AsyncExitStack() as stack:
                 for _ in range(LIMIT):
                     stack.enter_context(socket.create_connection((host, int(port))))
                 await eventually(lambda: "refused a connection" in daemon.log.read_text(), "the sidecar refuses connections")
@@ -166,8 +166,8 @@ async def test_engine_can_attach_while_idle_connections_flood_a_sidecar_with_a_l
                     for _ in range(LIMIT):
                         last = stack.enter_context(socket.create_connection((host, int(port)), timeout=5))
                     assert await asyncio.to_thread(last.recv, 1) == b""
-                async with Worker(daemon.socket_dir, worker_info()):
-                    assert (await rpc.call(established, api.GET_STATUS, Empty(), 10, "p")).info.worker
+                async with Worker(daemon.socket_dir, rank_info()):
+                    assert (await rpc.call(established, api.GET_STATUS, Empty(), 10, "p")).engine_managed
 
                 async def accepts_new_connections():
                     with contextlib.suppress(PeerUnavailableError):
@@ -184,18 +184,12 @@ async def test_engine_can_attach_while_idle_connections_flood_a_sidecar_with_a_l
 async def test_a_sidecar_without_descriptors_does_not_blame_its_peer(tmp_path):
     async with (
         processes(tmp_path) as pair,
-        Worker(pair.source.socket_dir, worker_info()) as source,
-        Worker(pair.target.socket_dir, worker_info()) as target,
+        open_rank(pair.source.socket_dir) as source,
+        open_rank(pair.target.socket_dir) as target,
     ):
-
-        async def hand_off(name):
-            await source.acquire(owner := OwnerId(f"{name}/prefill"), 1)
-            ticket = await pair.target.open_grant(name, 4)
-            report = await source.push(owner, ticket, source.layer_by_layer(4, 4))
-            await target.await_grant(ticket)
-            return report
-
+        # The channel for requests is open after this, but no link for KV.
+        await target.cache.decline("unknown", [source.cache.address])
         with exhausted(pair.source.process.pid), pytest.raises(OverloadedError, match="the sender has no room"):
-            await hand_off("first")
-        report = await hand_off("second")
+            await source.hand_off(target, 1)
+        report = await source.hand_off(target, 1)
         assert (report.path.value, report.detail) == ("shm", "")

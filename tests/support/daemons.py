@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path as FilePath
 from typing import Any, Generic, Self, TypeVar
+from unittest import mock
 
 import grpc.aio
 import numpy as np
@@ -19,22 +21,24 @@ import numpy.typing as npt
 
 from kvferry.clock import SystemClock
 from kvferry.config import DaemonConfig, PathPolicy
-from kvferry.control import Acquire, Acquired, Attached, Empty, Seal
+from kvferry.control import Acquire, Acquired, Attached, Empty, OpenPool, PoolPurpose, Seal
 from kvferry.errors import OverloadedError
+from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.arena import Arena
 from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.identity import PoolId, Purpose
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.tls import SecureChannel
 from kvferry.router.main import DirectoryService
-from kvferry.security import get_credentials
-from kvferry.types import BlockId, OwnerId, Role
-from kvferry.workers.attachment import attach_memory
+from kvferry.transfer.transport import TrafficClass
+from kvferry.types import BlockId, OwnerId, RequestId, Role
+from kvferry.workers.attachment import attach_memory, request_pool
 from tests.support.credentials import join_local_fleet
 from tests.support.preloading import preload_sidecar
 
@@ -50,6 +54,24 @@ def worker_info(
     role: Role = Role.BOTH, layout: Layout = LAYOUT, context: int = 64, fingerprint: Fingerprint = FINGERPRINT
 ) -> WorkerInfo:
     return WorkerInfo(role, "127.0.0.1:1", "tiny", "/nowhere", context, layout, fingerprint)
+
+
+def rank_info(role: Role = Role.BOTH, layout: Layout = LAYOUT, num_blocks: int = 9) -> WorkerInfo:
+    """Describe a rank, which allocates the blocks of a transfer pool itself."""
+    return replace(worker_info(role, replace(layout, blocks=num_blocks)), target="")
+
+
+async def open_store(socket_dir: FilePath) -> FilePath:
+    """Return the socket directory of a sidecar's first store, which has ``--store-bytes`` or else ``--pool-bytes``."""
+    pool = await request_pool(socket_dir, api.OPEN_POOL, OpenPool(PoolPurpose.STORE, 0, 0, num_ranks=1, is_required=True))
+    return socket_dir / pool.name
+
+
+async def find_store(primary: BasePool, socket_dir: FilePath) -> CachePool:
+    """Open and return the first store of a sidecar in this process."""
+    await open_store(socket_dir)
+    sidecar = primary.annotate.__self__
+    return sidecar._nodes[PoolId(Purpose.STORE, 0)]
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]], what: str, seconds: float = 10.0) -> None:
@@ -74,11 +96,8 @@ async def workers_listed(folder: FilePath, count: int) -> None:
 
 def _connect(target: str) -> grpc.aio.Channel:
     """As ``rpc.connect``, but with more patience for a daemon that stands still. Of two values for an option the first counts."""
-    options = (("grpc.min_reconnect_backoff_ms", 20_000), *rpc._OPTIONS)
-    credentials = get_credentials()
-    if credentials is None or target.startswith("unix:"):
-        return grpc.aio.insecure_channel(target, options=options)
-    return SecureChannel(target, credentials, options)
+    with mock.patch.object(rpc, "_OPTIONS", (("grpc.min_reconnect_backoff_ms", 20_000), *rpc._OPTIONS)):
+        return rpc.connect(target)
 
 
 @contextlib.asynccontextmanager
@@ -130,7 +149,7 @@ class LocalDaemon(Control):
         super().__init__(name, folder)
         self._config = DaemonConfig(node=name, socket_dir=self.socket_dir, directory=directory, path=path, pool_bytes=pool_bytes)
         self._stop = asyncio.Event()
-        self.node: CachePool
+        self.node: BasePool
         self._task: asyncio.Task[None]
 
     async def start(self) -> None:
@@ -150,6 +169,35 @@ class LocalDaemon(Control):
             await self._stop.wait()
 
 
+class LocalStore(LocalDaemon):
+    """A daemon in this process whose ``node``, ``info`` and calls are those of its store.
+
+    :meth:`open_grant`, :meth:`send` and :meth:`await_grant` are the steps of a pull, for a test that comes between them.
+    """
+
+    node: CachePool
+
+    async def start(self) -> None:
+        await super().start()
+        self.primary: BasePool = self.node
+        self.node = await find_store(self.primary, self.socket_dir)
+        self.info = self.node.describe()
+
+    def open_grant(self, request: str, tokens: int, keys: Sequence[BlockKey] = (), seconds: float = 10.0) -> Ticket:
+        node = self.node
+        grant = node.holds.open_grant(RequestId(request), tokens, keys, seconds)
+        store = node.state.generation.store
+        return Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
+
+    async def send(self, owner: str, ticket: Ticket, written: asyncio.Queue[int] | None = None) -> HandoffReport:
+        """Send the blocks of ``owner``. If given, ``written`` says up to which token they are ready."""
+        generation = self.node.state.generation
+        return await self.node.pushes.copy(generation, OwnerId(owner), ticket, CALL_SECONDS, TrafficClass.STORE, written)
+
+    async def await_grant(self, ticket: Ticket) -> tuple[BlockId, ...]:
+        return await self.node.incoming.await_grant(ticket.grant.grant, ticket.grant.epoch)
+
+
 class Daemon(Control):
     """A daemon process, started by the command ``within`` where it is to live elsewhere."""
 
@@ -158,6 +206,7 @@ class Daemon(Control):
     ) -> None:
         super().__init__(name, folder)
         join_local_fleet()
+        self._incarnation = ""  # That of the last life that was ready.
         self.log = folder / f"{name}.log"
         own = (f"--node={name}", f"--socket-dir={self.socket_dir}", f"--directory={directory}", f"--pool-bytes={pool_bytes}")
         self._command = [*within, sys.executable, "-m", "kvferry.cli", "daemon", *own, *flags]
@@ -170,12 +219,17 @@ class Daemon(Control):
 
     async def ready(self, directory: EmbeddedDirectory) -> NodeInfo:
         """Wait until this process life has announced itself."""
-        before = self.info.address if self.info else None
+        info = await self._await_entry(directory, self.name)
+        self._incarnation = info.address.incarnation
+        return info
+
+    async def _await_entry(self, directory: EmbeddedDirectory, name: str) -> NodeInfo:
+        before = self._incarnation
 
         async def announced() -> bool:
             assert self.process.poll() is None, self.log.read_text()
             for node in await directory.nodes():
-                if node.address.node == self.name and node.address != before:
+                if node.address.node == name and node.address.incarnation != before:
                     self.info = node
                     return True
             return False
@@ -199,7 +253,18 @@ class Daemon(Control):
             self.kill()
 
 
-D = TypeVar("D", Daemon, LocalDaemon)
+class StoreDaemon(Daemon):
+    """A daemon process whose ``info`` and calls are those of its store, once it is :meth:`ready`."""
+
+    async def ready(self, directory: EmbeddedDirectory) -> NodeInfo:
+        await self._await_entry(directory, self.name)
+        await open_store(self.socket_dir)
+        info = await self._await_entry(directory, f"{self.name}.store0")
+        self._incarnation = info.address.incarnation
+        return info
+
+
+D = TypeVar("D", bound=Control)
 
 
 @dataclass
@@ -241,23 +306,41 @@ async def attach_worker(channel, info: WorkerInfo, patience_seconds: float = CAL
 
 
 class Worker:
-    """An attached worker without an engine. Use as an async context manager."""
+    """An attached worker without an engine. Use as an async context manager.
 
-    def __init__(self, socket_dir: FilePath, info: WorkerInfo, control: str = "", patience_seconds: float = CALL_SECONDS) -> None:
-        self._channel = _connect(control or f"unix:{socket_dir / 'control.sock'}")
+    Given a sidecar's own directory, a rank attaches to the primary pool, and any other worker to the first store. The sidecar of
+    an earlier release (``is_released``) has no such store, and caches blocks in its primary pool.
+    """
+
+    def __init__(
+        self,
+        socket_dir: FilePath,
+        info: WorkerInfo,
+        control: str = "",
+        patience_seconds: float = CALL_SECONDS,
+        *,
+        is_released: bool = False,
+    ) -> None:
+        self._control = control
         self._info = info
         self._patience_seconds = patience_seconds
         self._socket_dir = socket_dir
+        self._is_released = is_released
         self.attached: Attached
         self.arena: Arena
 
     async def __aenter__(self) -> Self:
+        pool_dir = self._socket_dir
+        if not (self._info.gives_blocks or self._is_released or re.fullmatch(r"(store|weights)\d+", pool_dir.name)):
+            pool_dir = await open_store(pool_dir)
+        self._channel = _connect(self._control or f"unix:{pool_dir / 'control.sock'}")
         try:
             self._stream, self.attached = await attach_worker(self._channel, self._info, self._patience_seconds)
         except BaseException:
             await self._channel.close()
             raise
-        self.arena = await asyncio.to_thread(attach_memory, self._socket_dir, self.attached, CALL_SECONDS)
+        with mock.patch("kvferry.kvstore.arena._VERSION", 2) if self._is_released else contextlib.nullcontext():
+            self.arena = await asyncio.to_thread(attach_memory, pool_dir, self.attached, CALL_SECONDS)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -306,6 +389,15 @@ async def all_free(daemon: Control) -> bool:
     """Whether every block of the daemon's pool is free and nobody holds any."""
     status = await daemon.status()
     return status.pool.total > 0 and status.pool.free == status.pool.total and not status.holdings
+
+
+async def wait_until_grown(daemon: Control, num_blocks: int) -> None:
+    """Wait until a store, which gets its memory in the background, has this many blocks."""
+
+    async def has_grown() -> bool:
+        return (await daemon.status()).pool.total >= num_blocks
+
+    await eventually(has_grown, "grown", 60)
 
 
 def is_alive(pid: int) -> bool:

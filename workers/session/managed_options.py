@@ -78,9 +78,6 @@ def complete_options(
         log.info("the sidecar listens on %s, because %s.%s", host, why, advice)
     defaults = _choose_addresses(config, host, has_listen="listen" in given)
     defaults["node"] = _choose_name(socket_dir, host, engine.server)
-    if "pool_bytes" not in given and (config.store_bytes or not (config.disk_dir or config.object_url)):
-        # Start with a tiny hand-off pool, which the sidecar grows to the size that the ranks request.
-        defaults |= {"pool_bytes": "1MiB", "grow_pool": True}
     if config.directory:
         if engine.server:
             warn_if_local_name(engine.server.host, "the engine's --host")

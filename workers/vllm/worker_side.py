@@ -191,7 +191,7 @@ class WorkerSide:
         # The sidecar status (address, sharding, store access) last sent to the scheduler, kept so that only changes are sent.
         self._reported: object = None
         if settings.store_dir is not None:
-            self._open_store(settings.store_dir, is_shared=False)
+            self._open_store(settings.store_dir, is_shared=False, is_separate=True)
         # Whether the rank may still block briefly for KV transfers in this step. It does so once per step that computes no
         # tokens, so that the engine does not spin.
         self._may_wait = False
@@ -354,14 +354,14 @@ class WorkerSide:
         fingerprint = resharded.build_fingerprint(self._get_base_fingerprint())
         return primary, partial(ReshardingAgent, secondary, fingerprint)
 
-    def _open_store(self, directory: Path, *, is_shared: bool) -> None:
+    def _open_store(self, directory: Path, *, is_shared: bool, is_separate: bool = False) -> None:
         # The KV store needs the sidecar to allocate its blocks, which the sidecar does only for workers that register with an
         # address. If this rank has no address, register the socket directory as a placeholder.
         self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
         share = self._share if is_shared else Share(self._share.layout)
         loop = self.agent.loop
         copier = self._staging.copier if self._staging is not None else None
-        pool = RankStore(directory, self._describe_store(share), share, loop, self._copying, copier)
+        pool = RankStore(directory, self._describe_store(share), share, loop, self._copying, copier, is_separate=is_separate)
         self._store = StoreWorker(pool, self.rank, loop, self._chains, self.weights.adapters)
         with self._copying:
             pool.use(self._cache.find_memory())

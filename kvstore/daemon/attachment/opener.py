@@ -60,6 +60,7 @@ class PoolOpener:
     Args:
         ensure: Returns a pool, after creating it and adding it to ``pools`` if it is new.
         register: Makes a rank's pool available for hand-offs.
+        release_primary_arena: Frees the primary pool's memory if no rank has used it.
     """
 
     config: DaemonConfig
@@ -70,6 +71,7 @@ class PoolOpener:
     _: KW_ONLY
     ensure: Callable[[PoolSpec], Awaitable[BasePool]]
     register: Callable[[OpenRank, PoolId], Awaitable[None]]
+    release_primary_arena: Callable[[], Awaitable[None]]
     is_running: Callable[[], bool]
 
     def __post_init__(self) -> None:
@@ -107,12 +109,15 @@ class PoolOpener:
         self._require_serving()
         async with self._opening:
             if request.purpose is PoolPurpose.WEIGHTS:
-                growing = replace(without_tiers(config), pool_bytes=mmap.PAGESIZE, eviction=Eviction.LRU, grow_pool=True)
+                growing = replace(_without_tiers(config), pool_bytes=mmap.PAGESIZE, eviction=Eviction.LRU, grow_pool=True)
                 pool = await self.ensure(PoolSpec(pool_id, growing))
                 pool.min_bytes = request.min_bytes
             elif config.store_bytes or request.is_required:
                 nodes = find_nodes("", is_shared=request.num_ranks > 1)
+                takes_pool_bytes = not config.store_bytes and pool_id not in self.pools
                 with self.refusals.recording(pool_id.name):
+                    if takes_pool_bytes and config.pool_bytes != DEFAULT_POOL_BYTES:  # The sidecar must not hold them twice.
+                        await self.release_primary_arena()
                     pool = await self._ensure_store(
                         pool_id,
                         rank=request.rank,
@@ -133,7 +138,7 @@ class PoolOpener:
         config = self.config
         rank = self._first_rank
         worker = self.pools[PRIMARY].state.worker_or_none
-        if not (rank and worker and worker.gives_blocks):
+        if not (rank and worker):
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
         is_routed = bool(config.role or config.engine_url or rank.url)
@@ -160,10 +165,7 @@ class PoolOpener:
         store_nodes = await self._placement.choose_nodes(request) if store and store not in self.pools else ()
         self._require_serving()
         async with self._opening:
-            # Unless --pool-bytes is set, the pool that stages a rank's hand-offs starts with one OS page, and grows when the rank
-            # attaches.
-            nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes
-            sized = replace(without_tiers(config), pool_bytes=nbytes)
+            sized = configure_transfer_pool(config)
             if request.local_rank >= RESHARDING_OFFSET:  # --pool-bytes would double the rank's memory.
                 sized = replace(sized, pool_bytes=mmap.PAGESIZE, grow_pool=True)
             nodes = find_nodes(request.pci_address)
@@ -226,7 +228,8 @@ class PoolOpener:
             pool = await self.ensure(PoolSpec(pool_id, config, disk_dirs, nodes, is_sparse=True))
         # The engine shows this error to the user, who may have set either store_bytes or --store-bytes, so name both.
         except MemoryUnavailableError as error:
-            hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
+            flag = "store_bytes (--store-bytes), which is per rank" if config.store_bytes else "--pool-bytes"
+            hint = error.hint.replace("--pool-bytes", flag)
             log.warning("the store cannot be created: %s: %s. %s", error.what, error.why, hint)
             raise MemoryUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
         if is_new and config.store_bytes == AUTO_SIZE:  # It may have shrunk.
@@ -257,5 +260,11 @@ async def choose_disk_bytes(config: DaemonConfig, disk_dirs: Sequence[Path], hun
     return replace(config, disk_bytes=size.nbytes)
 
 
-def without_tiers(config: DaemonConfig) -> DaemonConfig:
+def configure_transfer_pool(config: DaemonConfig) -> DaemonConfig:
+    """Return the settings of a pool for hand-offs. Without --pool-bytes, it has one OS page until its rank attaches."""
+    nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes
+    return replace(_without_tiers(config), pool_bytes=nbytes)
+
+
+def _without_tiers(config: DaemonConfig) -> DaemonConfig:
     return replace(config, disk_dir=None, object_url="", quota=())

@@ -226,7 +226,7 @@ class OfferSocket(_Listener):
         hello, fd = channel.read_hello(client)
         with ExitStack() as on_failure:
             on_failure.callback(os.close, fd)
-            if hello.attachment != self._pool.state.session.number or not self._pool.state.worker.gives_blocks:
+            if hello.attachment != self._pool.state.session.number:
                 raise ProtocolError("the channel does not belong to the attached worker")
             serve(self._pool, on_failure.enter_context(client.dup()), Marks(fd), hello.max_staged)
             on_failure.pop_all()

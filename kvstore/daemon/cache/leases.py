@@ -66,7 +66,6 @@ class Leases:
 
     async def serve(self, request: Lease) -> tuple[BlockId, ...]:
         """Do :meth:`lease` for a client, whose call fails as overloaded while a long restore goes on."""
-        self.state.require_allocator(engine=False)
         may_take_long = request.after is None and self.state.generation.store.count_prefix(request.keys) < len(request.keys)
         if not may_take_long and request.owner not in self.long_reads:
             return await self.lease(request)
@@ -81,7 +80,6 @@ class Leases:
         The call connects to any peer address that its caller names, so serve it only on private sockets.
         """
         keys = request.keys
-        self.state.require_allocator(engine=False)
         store = self.state.generation.store
         if request.key_salt:
             self.links.note_salt(request.key_salt)
@@ -125,9 +123,6 @@ class Leases:
 
     async def acquire(self, request: Acquire) -> Acquired:
         """Hold the cached prefix of a prompt that the worker is about to prefill, and new blocks for the rest."""
-        # Reject this RPC if the attached engine allocates the pool's blocks itself, because the sidecar then does not know which
-        # are free. Check on every call: a delayed call from an earlier worker can arrive after such an engine has attached.
-        self.state.require_allocator(engine=False)
         await self.prefetcher.make_room(request.keys, request.blocks)
         request = self.deleter.avoid_erased(request)
         if request.skip_restore:

@@ -103,7 +103,6 @@ class Members:
     def require_store(self, owner: OwnerId) -> Store:
         """Do :meth:`require` for a call on values, and return the pool's blocks. Raises ProtocolError if it cannot have any."""
         state = self._node.state
-        state.require_allocator(engine=False)
         self.require(owner)
         store = state.generation.store
         if state.worker.role is not Role.STORE or store.layout.order != CROSS_LAYER or store.block_bytes < HEADER_BYTES:

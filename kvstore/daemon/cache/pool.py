@@ -1,6 +1,6 @@
 """A block pool in which the sidecar, and not the engine, allocates and caches the blocks.
 
-It holds stored KV, model weights, or the KV cache of kvferry's own reference inference engine.
+It holds stored KV or model weights.
 """
 
 from __future__ import annotations
@@ -31,9 +31,6 @@ if TYPE_CHECKING:  # The object tier needs an optional package, so it is not imp
 class CachePool(BasePool):
     """A pool of KV blocks that the sidecar manages as a prefix cache, with optional disk and object store tiers.
 
-    A sidecar's first pool has this class even if the engine manages the blocks itself. It then only transfers them and caches
-    nothing.
-
     Attributes:
         open_tiers: Opens the pool's disk tier and object store tier.
     """
@@ -60,9 +57,7 @@ class CachePool(BasePool):
         self.deleter = Deleter(self.state, self.gate, self.disk)
 
     def describe(self) -> NodeInfo:
-        # Routers send gRPC requests to the ``worker`` in a directory entry. An engine that allocates its own blocks, such as
-        # vLLM, does not serve those, so it is listed in the entry's ``engine`` field instead.
-        worker = attached if (attached := self.state.worker_or_none) and not attached.gives_blocks else None
+        worker = self.state.worker_or_none
         if worker is None and self._has_blocks_to_migrate():
             worker = self.state.last_worker  # A successor accepts blocks only from a node that names their model.
         return replace(super().describe(), worker=worker, key_salt=self.links.salt)
@@ -84,7 +79,7 @@ class CachePool(BasePool):
             reuse=Reuse(self.lookups.num_prompt_blocks, tuple(self.lookups.num_hit_blocks), self.costs.get_measured()),
             key_salt=self.links.salt,
             client_salts=self.links.client_salts,
-            former_worker=None if self.state.session_or_none or self.state.is_engine_managed else self.state.last_worker,
+            former_worker=None if self.state.session_or_none else self.state.last_worker,
         )
 
     def _describe_disk_failure(self) -> str:

@@ -71,7 +71,7 @@ class Sweeper:
     def _amend_report(self, floor: Floor, report: TierErasure) -> TierErasure:
         store = self._state.store_or_none
         scope = floor.scope
-        if store is None or self._state.is_engine_managed:
+        if store is None:
             return TierErasure("memory", is_done=True)
         num_unattributed = 0
         if scope.tenant and scope.weights in ("", store.weights):
@@ -82,7 +82,7 @@ class Sweeper:
 
     def _void_writes(self) -> None:
         """Keep the writes, restores and transfers that began before an erase from adding their blocks to the cache."""
-        if (store := self._state.store_or_none) is not None and not self._state.is_engine_managed:
+        if (store := self._state.store_or_none) is not None:
             store.void_holds(self._gate.is_erased_since)
 
     @essential("the removal of deleted blocks from memory")

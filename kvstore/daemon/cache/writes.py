@@ -71,7 +71,6 @@ class Writes:
     costs: CostModel
 
     async def reserve(self, request: Acquire) -> Acquired:
-        self.state.require_allocator(engine=False)
         await self.prefetcher.make_room(request.keys, request.blocks)
         self.members.require(request.owner)
         self.links.note_write_salt(request.key_salt)
@@ -89,7 +88,6 @@ class Writes:
     async def reserve_part(self, request: ReservePart) -> Acquired:
         if not request.keys:  # A client sends an empty request to find out whether the sidecar supports ReservePart.
             return Acquired((), 0)
-        self.state.require_allocator(engine=False)
         if self.joint_writes.find(request) is None:
             await self.prefetcher.make_room(request.keys, len(request.keys))
             if self.objects is not None:

@@ -59,7 +59,7 @@ class FreeMemory:
         state = self._state
         self._erases = self._list_erases()
         self._is_awaited = not all(floor.scope.marker for floor in cutoffs)
-        while (store := state.store_or_none) is not None and not state.is_engine_managed:
+        while (store := state.store_or_none) is not None:
             if not self._is_awaited:
                 if not store.has_only_values:
                     return
@@ -75,7 +75,7 @@ class FreeMemory:
                 return
         # An erase must zero the freed KV in memory, which is not possible while the pool switches to another model or layout. The
         # switch need not clear those bytes, so raise to make the caller retry.
-        if store is None and state.last_worker is not None and not state.is_engine_managed:
+        if store is None and state.last_worker is not None:
             raise PeerUnavailableError("the pool is changing its format", why="it is zeroed once an engine has attached")
 
     async def _zero_pool(self, store: Store) -> None:

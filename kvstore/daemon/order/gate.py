@@ -163,7 +163,7 @@ class Gate:
         """Return the values that the sidecar's other pools have, apart from the deleted ones."""
         found: list[BlockKey] = []
         for gate in self.gates:
-            if gate is not self and gate.state.store_or_none is not None and not gate.state.is_engine_managed:
+            if gate is not self and gate.state.store_or_none is not None:
                 found += compress(heads, gate.probe(heads))
         return [head for head in found if not self._is_deleted(head)]
 

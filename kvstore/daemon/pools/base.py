@@ -183,7 +183,7 @@ class BasePool:
             refusals=self.refusals.counts(),
             namespaces=self.lookups.uses(),
             reload_error=credentials.describe_failure() if (credentials := get_credentials()) else "",
-            engine_managed=self.state.is_engine_managed and self.state.session_or_none is not None,
+            engine_managed=self.state.session_or_none is not None and self.state.worker.gives_blocks,
             rails=generation.regions.rails() if generation else (),
         )
 
@@ -202,8 +202,7 @@ class BasePool:
     async def attach(self, worker: WorkerInfo) -> tuple[WorkerSession, Attached]:
         """Attach a worker to the pool, and keep the cached blocks if its KV layout and model match the previous worker's.
 
-        The cache is always cleared if either worker allocates blocks itself instead of through the sidecar. Such a worker could
-        overwrite cached blocks, or use blocks to which the previous worker's peers may still write.
+        A worker that allocates the blocks itself always starts afresh, because its predecessor's peers may still write to them.
 
         Raises:
             OverloadedError: Another worker is attached.
@@ -247,6 +246,21 @@ class BasePool:
             self.state.generation_or_none.store.worker_left(gone)
         self.changed.set()
 
+    async def release_arena(self, shrink: Callable[[], int], grow: Callable[[int], int]) -> None:
+        """Free the arena with ``shrink``, unless a worker has attached before. It will then ``grow`` to fit its first worker."""
+        if self._num_sessions:
+            return
+        self.grow = grow
+
+        def shrink_arena() -> None:
+            self._may_lack_arena = True
+            self.arena_bytes = shrink()
+            self._may_lack_arena = False
+
+        if self._pending is None:
+            self._pending = in_own_thread(shrink_arena)
+        await self._finish_pending()
+
     async def close(self) -> None:
         """Close the pool's block store and links."""
         if self.state.generation_or_none is not None:
@@ -259,7 +273,7 @@ class BasePool:
         self.state.generation_or_none = None
 
     async def _prepare_generation(self, layout: Layout, arranged: Layout, worker: WorkerInfo) -> None:
-        is_reusable = not self.state.is_engine_managed and not worker.gives_blocks
+        is_reusable = not worker.gives_blocks
         if (previous := self.state.generation_or_none) is not None:
             if is_reusable and previous.serves(layout, worker.fingerprint) and supports_order(worker, previous.store.layout):
                 return
@@ -269,8 +283,7 @@ class BasePool:
                 where = Where(stage=Stage.ATTACH, peer=str(self.address))
                 hint = "Resume or kill that process."
                 raise PeerUnavailableError("the block pool cannot change its format", where=where, why=why, hint=hint)
-            num_touched = previous.store.ask(lambda pool, _: pool.num_touched)
-            self.leftovers.add(previous.store.layout.blocks if self.state.is_engine_managed else num_touched)
+            self.leftovers.add(previous.store.ask(lambda pool, _: pool.num_touched))
             self._pending = in_own_thread(previous.close)
             self.state.generation_or_none = None
         await self._finish_pending()
@@ -292,7 +305,6 @@ class BasePool:
             self.growth.serve(self.state.generation_or_none.store)
         self.state.generation_or_none.store.stored_layout = layout
         self.leftovers.change_layout(arranged)
-        self.state.is_engine_managed = worker.gives_blocks
         self.lookups.serve(self.state.generation_or_none.store)
 
     async def _finish_pending(self) -> None:
@@ -302,7 +314,8 @@ class BasePool:
         """
         if (pending := self._pending) is not None:
             await asyncio.wait([pending])
-            self._pending = None
+            if self._pending is pending:  # Another waiter may have started the next step.
+                self._pending = None
             pending.result()
 
 

@@ -32,7 +32,6 @@ class Holds:
 
     def receive(self, request: Receive, draft: Grant | None = None) -> Grant:
         """Allow a peer to write the blocks that the engine has allocated for ``request``, and return that grant. Thread-safe."""
-        self._state.require_allocator(engine=True)
         grant = self._state.generation.store.receive(request, draft)
         self._sweep_within(request.timeout_seconds)
         return grant
@@ -43,7 +42,6 @@ class Holds:
         """Do :meth:`Store.open_grant` for a pull. Raises PeerUnavailableError during a drain."""
         state = self._state
         state.lifecycle.require_work(state.address, Stage.GRANT)
-        state.require_allocator(engine=False)
         grant = state.generation.store.open_grant(request, tokens, keys, seconds, namespace)
         self._sweep_within(seconds)
         return grant

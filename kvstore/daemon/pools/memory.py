@@ -152,6 +152,12 @@ class PoolMemory:
             raise
         return self.arena.size
 
+    def shrink(self) -> int:
+        """Replace the arena with one of a single page, and return its size. No block store may be open on it."""
+        self.close()
+        self._allocate(mmap.PAGESIZE)
+        return self.arena.size
+
     def open_generation(
         self, node: BasePool, layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]
     ) -> PoolGeneration:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from kvferry.clock import Clock
-from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Where
+from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
@@ -68,7 +68,6 @@ class PoolState:
 
     Attributes:
         generation_or_none: The blocks of the current model and layout. None before the first worker, and while either changes.
-        is_engine_managed: Whether the engine, and not the sidecar, allocates those blocks.
     """
 
     address: NodeAddress
@@ -77,7 +76,6 @@ class PoolState:
     generation_or_none: PoolGeneration | None = None
     session_or_none: WorkerSession | None = None
     last_worker: WorkerInfo | None = None
-    is_engine_managed: bool = False
     batch_pins: BatchPins = field(default_factory=BatchPins)
 
     @property
@@ -119,17 +117,8 @@ class PoolState:
         return self.session_or_none.worker if self.session_or_none and self.generation_or_none else None
 
     def serves(self, store: Store) -> bool:
-        """Return whether the sidecar may allocate blocks in ``store``.
-
-        It may not if the pool has replaced ``store``, if no engine worker is attached, or if the worker allocates blocks itself.
-        """
-        return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
-
-    def require_allocator(self, *, engine: bool) -> None:
-        """Raise ProtocolError unless blocks are allocated by the engine (``engine=True``) or by the daemon (False)."""
-        if self.session_or_none is not None and self.worker.gives_blocks is not engine:
-            other = "the sidecar" if engine else "the engine"
-            raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
+        """Return whether the sidecar may allocate blocks in ``store``: a worker is attached, and the pool has not replaced it."""
+        return self.session_or_none is not None and self.store_or_none is store
 
     def _no_worker_error(self) -> PeerUnavailableError:
         return PeerUnavailableError(

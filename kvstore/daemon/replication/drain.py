@@ -26,16 +26,13 @@ class Drain:
 
     Args:
         node: The sidecar's first pool. Its ``drained`` event is set once all pools are drained.
-        count_requests: Returns the engine's number of unfinished requests, for which the drain waits. The pools cannot count them
-            if the engine allocates its own KV blocks.
+        count_requests: Returns the engine's number of unfinished requests, for which the drain waits.
     """
 
-    def __init__(
-        self, node: BasePool, migration: Migration, clock: Clock, count_requests: Callable[[], Awaitable[int]] | None = None
-    ) -> None:
+    def __init__(self, node: BasePool, clock: Clock, count_requests: Callable[[], Awaitable[int]] | None = None) -> None:
         self._node = node
         self._pools = [node]
-        self._migrations = {node: migration}
+        self._migrations: dict[BasePool, Migration] = {}
         self._clock = clock
         self._count_requests = count_requests
         self._num_requests = 0
@@ -100,7 +97,8 @@ class Drain:
         return max(self._num_requests, *counts)
 
     def _report_progress(self) -> DrainProgress:
-        caches = [each for node, each in self._migrations.items() if node.describe().worker] or [self._migrations[self._node]]
+        caches = [each for node, each in self._migrations.items() if node.describe().worker] or [*self._migrations.values()]
+        successor = caches[0].successor if caches else None
         num_blocks = sum(migration.blocks for migration in self._migrations.values())
         why = next((migration.why for migration in caches if migration.why), "")
         is_done = self._node.drained.is_set()
@@ -110,4 +108,4 @@ class Drain:
         error = ""
         if is_done:
             error = next(filter(None, map(Migration.explain_lost_pins, self._migrations.values())), "")
-        return DrainProgress(self._count_holders(), num_blocks, caches[0].successor, why, is_done, error)
+        return DrainProgress(self._count_holders(), num_blocks, successor, why, is_done, error)

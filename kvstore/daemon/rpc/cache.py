@@ -29,8 +29,11 @@ from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.framed import Shortcut
+from kvferry.proto.codec.framed import Shortcut, make_immediate
 from kvferry.types import OwnerId
+
+CACHE_METHODS = (api.FETCH_BLOCKS, api.COPY_PROMPT, api.PREFETCH)
+"""The methods of DaemonService that only a cache pool serves."""
 
 
 class CacheServices:
@@ -149,6 +152,7 @@ class CacheServices:
         self.attachment_handlers: rpc.Handlers = [
             (api.ACQUIRE, lambda request, _: leases.acquire(request)),
             (api.SEAL, lambda request, _: _acknowledge(writes.seal(request))),
+            (api.RELEASE, make_immediate(self._serve_release)),
             (api.AWAIT_EVICTIONS, lambda *_: evictions.follow()),
             (api.LEASE, lambda request, _: leases.serve(request)),
             (api.RESERVE, lambda request, _: writes.reserve(request)),
@@ -178,7 +182,7 @@ class CacheServices:
         )
         return [part.run() for part in parts if part is not None]
 
-    def forget(self, owner: OwnerId) -> None:
+    def _forget(self, owner: OwnerId) -> None:
         """Clean up when a request or client call releases its blocks. ``owner`` is its ID.
 
         Its unfinished work is cancelled: loading blocks from slower tiers, writing blocks together with other ranks, and
@@ -193,8 +197,13 @@ class CacheServices:
         self._node.pending_writes.end(owner)
         self._node.costs.forget(owner)
 
+    def _serve_release(self, owner: OwnerId) -> Empty:
+        self._forget(owner)
+        self._node.pushes.release(owner, self._node.state.generation)
+        return Empty()
+
     def _release(self, owner: OwnerId) -> None:
-        self.forget(owner)
+        self._forget(owner)
         if (generation := self._node.state.generation_or_none) is not None:
             self._node.pushes.release(owner, generation)
 

@@ -325,4 +325,4 @@ def _is_named(rank: OpenRank, request: Request) -> bool:
 
 
 def _is_attached(rank: _Rank) -> bool:
-    return (worker := rank.node.state.worker_or_none) is not None and worker.gives_blocks
+    return rank.node.state.worker_or_none is not None

@@ -28,8 +28,7 @@ from kvferry.kvstore.daemon.tiers.flush import flush_tiers
 from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.framed import make_immediate
-from kvferry.types import OwnerId, Role
+from kvferry.types import Role
 
 # A transfer of model weights first waits for KV transfers to end. The wait is limited to this many polls, because a busy sidecar
 # always has a KV transfer in progress.
@@ -65,7 +64,6 @@ class PoolServices:
     def build_attachment_handlers(self) -> rpc.Handlers:
         return [
             (api.ATTACH, self._attach),
-            (api.RELEASE, make_immediate(self._release)),
             *(self._cache.attachment_handlers if self._cache else ()),
         ]
 
@@ -78,7 +76,7 @@ class PoolServices:
         frame in flight and is slow, so it is not used otherwise.
         """
         if self._cache is None:
-            raise ProtocolError(f"{self._node.address} serves no pulls", why="the engine manages block allocation")
+            raise ProtocolError(f"{self._node.address} serves no pulls", why="it is not a store")
         if is_busy is not None:
             await _wait_while(is_busy)
             pull = structs.replace(pull, is_background=is_busy())
@@ -136,7 +134,8 @@ class PoolServices:
         return self._node.status()
 
     async def _attach(self, worker: WorkerInfo, _: rpc.Call) -> AsyncIterator[Attached]:
-        if isinstance(self._node, CachePool) and not worker.gives_blocks and (exchange := self._node.gate.exchange):
+        self._require_fitting(worker)
+        if isinstance(self._node, CachePool) and (exchange := self._node.gate.exchange):
             await exchange.wait_until_current(for_values=worker.role is Role.STORE and not worker.pool_order)
         if self._is_stopping:
             raise self._make_stopping_error()
@@ -151,9 +150,18 @@ class PoolServices:
             yield attached
             await shield(session.over)  # Several workers may share the session.
 
+    def _require_fitting(self, worker: WorkerInfo) -> None:
+        """Raise ProtocolError unless the worker allocates the blocks of a transfer pool, or leaves those of a cache to it."""
+        where = Where(stage=Stage.ATTACH, peer=str(self._node.address))
+        if self._cache is None and not worker.gives_blocks:
+            hint = "Check that the sidecar and the worker run the same kvferry version."
+            raise ProtocolError("this pool caches no blocks", where=where, why="it only serves hand-offs", hint=hint)
+        if self._cache is not None and worker.gives_blocks:
+            raise ProtocolError("this pool serves no hand-offs", where=where, why="it is a cache")
+
     async def _join(self, worker: WorkerInfo, stack: AsyncExitStack) -> tuple[WorkerSession, Attached]:
         """Attach a worker until ``stack`` closes."""
-        if self._cache is None or worker.gives_blocks:
+        if self._cache is None:
             session, attached = await self._node.attach(worker)
             stack.callback(self._node.detach, session)
             return session, attached
@@ -161,12 +169,6 @@ class PoolServices:
         if self._keeper is not None:
             self._keeper.wake()  # It restores the pins.
         return joined
-
-    def _release(self, owner: OwnerId) -> Empty:
-        if self._cache is not None:
-            self._cache.forget(owner)
-        self._node.pushes.release(owner, self._node.state.generation)
-        return Empty()
 
 
 def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rpc.Handlers:

@@ -420,7 +420,7 @@ class DiskTier:
         is_swept = False
         while not is_swept:
             async with self._opening:
-                stays_closed = self._is_disabled or self._state.store_or_none is None or self._state.is_engine_managed
+                stays_closed = self._is_disabled or self._state.store_or_none is None
                 if stays_closed and self.index() is None:
                     self._eraser.record(await in_own_thread(partial(sweep_closed, self._drives.usable)))
                     break
@@ -560,7 +560,7 @@ class DiskTier:
         """
         self._blocks = None
         while True:
-            if (store := self._state.store_or_none) is None or self._state.is_engine_managed:
+            if (store := self._state.store_or_none) is None:
                 self._queue.drop_all()
                 self._wakeup.clear()
                 await wait_for_event(self._wakeup, _POLL_SECONDS)

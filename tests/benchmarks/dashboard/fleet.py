@@ -19,7 +19,6 @@ from random import Random
 from kvferry.common.installation import build_module_command
 from kvferry.common.options import environment_of_children
 from kvferry.config import DaemonConfig
-from kvferry.control import OpenGrant
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import Ticket
 from kvferry.keys import KEY_BYTES, BlockKey, Fingerprint, Namespace
@@ -34,6 +33,7 @@ from kvferry.security import PeerRole
 from kvferry.security.members import use_local_credentials
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Pin, RequestId, Role, decode_owner, prefill_owner
+from tests.support.daemons import find_store
 
 _LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.BFLOAT16, block_tokens=16, blocks=1)
 _WORKER = WorkerInfo(Role.STORE, "simulated", "simulated", "", 4096, _LAYOUT, Fingerprint("simulated", "1", "bfloat16"))
@@ -109,7 +109,8 @@ async def _run_sidecars(folder: Path, num_nodes: int, blocks_per_node: int, read
             config = DaemonConfig(
                 node=f"node-{index}", socket_dir=folder / str(index), directory=target, pool_bytes=capacity * _LAYOUT.block_bytes
             )
-            nodes.append(node := await stack.enter_async_context(serve(config)))
+            node = await find_store(await stack.enter_async_context(serve(config)), config.socket_dir)
+            nodes.append(node)
             stack.callback(node.detach, (await node.attach(_WORKER))[0])
             last_keys.append(await _fill(node, blocks_per_node, random))
         for source, destination in zip(nodes[::2], nodes[1::2], strict=False):
@@ -156,7 +157,7 @@ async def _hand_off(source: CachePool, destination: CachePool, request: RequestI
     theirs = destination.state.generation.store
     owner = prefill_owner(request)
     ours.acquire(owner, (), 1)
-    grant = destination.holds.open_grant(OpenGrant(request, _LAYOUT.block_tokens, (), _START_SECONDS))
+    grant = destination.holds.open_grant(request, _LAYOUT.block_tokens, (), _START_SECONDS)
     ticket = Ticket(grant, destination.address, destination.endpoint, theirs.layout, theirs.fingerprint)
     await source.pushes.copy(source.state.generation, owner, ticket, _START_SECONDS, TrafficClass.HANDOFF)
     await destination.incoming.await_grant(grant.grant, grant.epoch)

@@ -24,7 +24,7 @@ from rich.table import Table
 
 from kvferry.bench.interrupts import run_interruptibly
 from kvferry.common.values import format_size
-from kvferry.control import Acquire, Acquired, Empty, Seal
+from kvferry.control import Acquire, Acquired, Empty, OpenPool, PoolPurpose, Seal
 from kvferry.errors import ConfigError, InternalError
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.daemon.blocks.slots import allocate_buffer
@@ -37,7 +37,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.security import PeerRole
 from kvferry.security.members import use_local_credentials
 from kvferry.types import BlockId, OwnerId, Role
-from kvferry.workers.attachment import attach_memory
+from kvferry.workers.attachment import attach_memory, request_pool
 from kvferry.workers.session.embedded import EmbeddedSidecar
 from tests.benchmarks.disk.config import BenchDiskConfig
 from tests.benchmarks.disk.index import measure_index
@@ -180,19 +180,21 @@ async def _attach(layout: Layout, disk_dir: Path) -> AsyncIterator[_Worker]:
     """Start a sidecar whose pool and disk tier each hold the layout's blocks, and attach to it."""
     use_local_credentials(PeerRole.ADMIN)
     disk_bytes = layout.blocks * (measure_slot(layout.block_bytes) + RECORD_BYTES)
-    options = {"store_bytes": 0, "grow_pool": False, "pool_bytes": layout.pool_bytes, "disk_bytes": disk_bytes}
+    options = {"store_bytes": layout.pool_bytes, "disk_bytes": disk_bytes}
     async with contextlib.AsyncExitStack() as stack:
         listen = f"unix:{stack.enter_context(tempfile.TemporaryDirectory(prefix='kvferry-', dir='/tmp'))}/api.sock"
         sidecar = EmbeddedSidecar({**options, "disk_dir": disk_dir, "listen": listen})
         stack.push_async_callback(sidecar.stop)
         await sidecar.start()
-        channel = await stack.enter_async_context(rpc.connect(f"unix:{sidecar.socket_dir / 'control.sock'}"))
-        info = WorkerInfo(Role.BOTH, "127.0.0.1:1", "bench", "", layout.block_tokens, layout, _FINGERPRINT)
+        pool = await request_pool(sidecar.socket_dir, api.OPEN_POOL, OpenPool(PoolPurpose.STORE, 0, 0))
+        pool_dir = sidecar.socket_dir / pool.name
+        channel = await stack.enter_async_context(rpc.connect(f"unix:{pool_dir / 'control.sock'}"))
+        info = WorkerInfo(Role.STORE, "127.0.0.1:1", "bench", "", layout.block_tokens, layout, _FINGERPRINT)
         session = await stack.enter_async_context(contextlib.aclosing(rpc.stream(channel, api.ATTACH, info, None, "the sidecar")))
         attached = await anext(session)
-        arena, _ = await asyncio.to_thread(attach_memory, sidecar.socket_dir, attached, _CALL_SECONDS)
+        arena = await asyncio.to_thread(attach_memory, pool_dir, attached, _CALL_SECONDS)
         stack.callback(arena.close)
-        yield _Worker(channel, await stack.enter_async_context(rpc.connect(listen)), attached.layout, arena.array)
+        yield _Worker(channel, await stack.enter_async_context(rpc.connect(pool.control)), attached.layout, arena.array)
 
 
 class _RawFile:

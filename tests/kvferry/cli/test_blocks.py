@@ -22,14 +22,14 @@ from kvferry.types import OwnerId
 from tests.fakes.closed_port import reserve_closed_port
 from tests.fakes.cluster import FakeCluster, serving
 from tests.router.conftest import patient_router  # noqa: F401
-from tests.support.daemons import LocalDaemon, Worker, directory_server, worker_info
+from tests.support.daemons import LocalStore, Worker, directory_server, worker_info
 
 
 @dataclass
 class Scene:
     """One daemon, where a worker holds 3 blocks to prefill "r1", and 2 are granted to "r2"."""
 
-    daemon: LocalDaemon
+    daemon: LocalStore
     ticket: Ticket
     prefilled: tuple[int, ...]
     cluster: FakeCluster
@@ -39,12 +39,12 @@ class Scene:
 async def scene(folder: Path) -> AsyncIterator[Scene]:
     socket = folder / "directory.sock"
     async with directory_server(socket), serving([], wait_ready=False) as cluster:
-        daemon = LocalDaemon("n0", folder, f"unix:{socket}", PathPolicy.AUTO, 64 << 10)
+        daemon = LocalStore("n0", folder, f"unix:{socket}", PathPolicy.AUTO, 64 << 10)
         await daemon.start()
         try:
             async with Worker(daemon.socket_dir, worker_info()) as worker:
                 held = await worker.acquire(OwnerId("r1/prefill"), 3)
-                ticket = await daemon.open_grant("r2", 8, seconds=100)
+                ticket = daemon.open_grant("r2", 8, seconds=100)
                 await cluster.directory.announce(daemon.node.describe(), 60)
                 cluster.router.cluster.apply_listing(await cluster.directory.nodes(), cluster.router.backend)
                 yield Scene(daemon, ticket, held.blocks, cluster)

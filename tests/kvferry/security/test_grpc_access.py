@@ -61,7 +61,7 @@ def test_only_the_rpc_codec_package_opens_grpc_ports_and_channels():
     ("method", "allowed"),
     [
         ("DaemonService/EvictPrompt", {"admin", "router"}),
-        ("DaemonService/OpenGrant", {"router"}),
+        ("DaemonService/Prefetch", {"router"}),
         ("DaemonService/Unlisted", set()),
         ("AttachmentService/Acquire", set()),
     ],

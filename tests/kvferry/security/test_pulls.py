@@ -14,7 +14,7 @@ from kvferry.types import OwnerId
 from tests.kvstore.daemon.local_sidecars import store
 from tests.kvstore.daemon.replication.peers import patient  # noqa: F401 (an autouse fixture)
 from tests.kvstore.directory.holders import draw_keys
-from tests.support.daemons import LocalDaemon, Worker, eventually, worker_info
+from tests.support.daemons import LocalStore, Worker, eventually, worker_info
 
 KEYS = tuple(draw_keys("mtls", 4))
 
@@ -51,7 +51,7 @@ async def test_prefix_is_located_on_the_stream_and_pulled_on_the_encrypted_chann
         security.configure(pki / "sidecar")
         workers = []
         for name in ("holder", "reader"):
-            sidecar = LocalDaemon(name, tmp_path, target, PathPolicy.TCP, 64 << 10)
+            sidecar = LocalStore(name, tmp_path, target, PathPolicy.TCP, 64 << 10)
             await sidecar.start()
             stack.push_async_callback(sidecar.close)
             workers.append(await stack.enter_async_context(Worker(sidecar.socket_dir, worker_info())))

@@ -12,17 +12,17 @@ from kvferry.config import PathPolicy
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.types import OwnerId
-from tests.support.daemons import LocalDaemon, Worker, directory_server
+from tests.support.daemons import LocalStore, Worker, directory_server
 
 
 @contextlib.asynccontextmanager
-async def daemons(folder: FilePath, *names: str) -> AsyncIterator[tuple[EmbeddedDirectory, list[LocalDaemon]]]:
+async def daemons(folder: FilePath, *names: str) -> AsyncIterator[tuple[EmbeddedDirectory, list[LocalStore]]]:
     """Daemons in this process, whose books are checked at the end."""
     socket = folder / "directory.sock"
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         found = []
         for name in names:
-            daemon = LocalDaemon(name, folder, f"unix:{socket}", PathPolicy.AUTO, 64 << 10)
+            daemon = LocalStore(name, folder, f"unix:{socket}", PathPolicy.AUTO, 64 << 10)
             await daemon.start()
             stack.push_async_callback(daemon.close)
             found.append(daemon)

@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path as FilePath
 from random import Random
 
 from kvferry.config import PathPolicy
+from kvferry.control import Empty
 from kvferry.errors import Reason
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import Port, Refusal
+from kvferry.proto.codec import api, rpc
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import Path, Role
-from tests.support.daemons import Daemon, LocalDaemon, Worker, directory_server, worker_info
+from tests.support.daemons import LocalStore, StoreDaemon, Worker, directory_server, worker_info
 from tests.transfer.hand_made import Writer
 from tests.transfer.transports.target_rig import address
 
@@ -25,8 +27,8 @@ from tests.transfer.transports.target_rig import address
 class Scene:
     """``sent``: what was sent wrongly, by port and the reason for which it has to be refused."""
 
-    target: Daemon
-    source: LocalDaemon
+    target: StoreDaemon | LocalStore
+    source: LocalStore
     sender: Worker
     receiver: Worker
     directory: EmbeddedDirectory
@@ -43,29 +45,34 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene(folder: FilePath, seed: int) -> AsyncIterator[Scene]:
+async def scene(folder: FilePath, seed: int, *, is_local: bool = False) -> AsyncIterator[Scene]:
+    """The target is a process of its own, unless it ``is_local``."""
     listing = folder / "directory.sock"
-    async with directory_server(listing) as directory:
-        target = Daemon("d", folder, f"unix:{listing}")
-        source = LocalDaemon("p", folder, f"unix:{listing}", PathPolicy.AUTO, 64 << 10)
+    async with directory_server(listing) as directory, AsyncExitStack() as stack:
+        source = LocalStore("p", folder, f"unix:{listing}", PathPolicy.AUTO, 64 << 10)
         await source.start()
-        try:
+        stack.push_async_callback(source.close)
+        if is_local:
+            target = LocalStore("d", folder, f"unix:{listing}", PathPolicy.AUTO, 64 << 10)
+            await target.start()
+            stack.push_async_callback(target.close)
+        else:
+            target = StoreDaemon("d", folder, f"unix:{listing}")
+            stack.push_async_callback(target.close)
             await target.ready(directory)
-            async with (
-                Worker(target.socket_dir, worker_info()) as receiver,
-                Worker(source.socket_dir, worker_info(Role.PREFILL)) as sender,
-            ):
-                yield Scene(target, source, sender, receiver, directory, Random(seed))
-        finally:
-            await source.close()
-            await target.close()
+        receiver = await stack.enter_async_context(Worker(target.socket_dir, worker_info()))
+        sender = await stack.enter_async_context(Worker(source.socket_dir, worker_info(Role.PREFILL)))
+        yield Scene(target, source, sender, receiver, directory, Random(seed))
 
 
 async def all_is_counted(world: Scene) -> None:
-    """What a link broke off with is known half a second later."""
-    seen: dict[tuple[Port, str], int] = {}
+    """What a link broke off with is known half a second later. The primary pool counts what names no other pool."""
+    seen = Counter[tuple[Port, str]]()
     for _ in range(100):
-        seen = {(each.port, each.reason): each.count for each in (await world.target.status()).refusals}
+        seen.clear()
+        for control in (world.target.info.control, world.target.info.control.partition("#")[0]):
+            status = await rpc.call(world.target.channel(control), api.GET_STATUS, Empty(), 30, "d")
+            seen.update({(each.port, each.reason): each.count for each in status.refusals})
         if seen == world.sent:
             return
         await asyncio.sleep(0.05)

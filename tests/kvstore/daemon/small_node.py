@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import cast
@@ -62,7 +62,7 @@ def all_free(node: CachePool) -> bool:
 
 
 @pytest.fixture
-async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[CachePool]:
+async def node(monkeypatch: pytest.MonkeyPatch) -> CachePool:
     """With a worker, and without anything that moves bytes."""
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)
     clock = ManualClock(100.0)
@@ -73,8 +73,6 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[CachePool]:
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     endpoint = DataEndpoint("h", "/d", "t:1")
-    made = CachePool(address, endpoint, BLOCKS * LAYOUT.block_bytes, clock, new_generation, lambda _: None)
-    attendance, _ = await made.attach(WORKER)
-    yield made
-    attendance.bells.close()
-    assert attendance.bells.join(30)
+    made = CachePool(address, endpoint, BLOCKS * LAYOUT.block_bytes, clock, new_generation)
+    await made.attach(WORKER)
+    return made

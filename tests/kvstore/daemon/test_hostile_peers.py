@@ -1,4 +1,4 @@
-"""A daemon process among peers that send nonsense to its data port, drawn from a seed. Its other one: ``test_hostile_calls``.
+"""A daemon among peers that send nonsense to its data port, drawn from a seed. Its other one: ``test_hostile_calls``.
 
 It lives on, changes no byte outside of the grant they had, counts each thing it refused by its reason, and the grant that was
 live all the while then takes a right hand-off.
@@ -139,14 +139,16 @@ def scribbled_ring(world: Scene) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("plaintext")
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_invalid_peer_data_changes_nothing_and_is_counted(tmp_path: FilePath, seed: int) -> None:
-    async with scene(tmp_path, seed) as world:
+async def test_invalid_peer_data_changes_nothing_and_is_counted(
+    tmp_path: FilePath, seed: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with scene(tmp_path, seed, is_local=True) as world:
         target = world.target
         receiver = world.receiver
         sender = world.sender
         receiver.arena.array[:] = np.frombuffer(world.random.randbytes(len(receiver.arena.array)), np.uint8)
         await receiver.acquire(OwnerId("neighbour/prefill"), 5)
-        ticket = await target.open_grant("live", TOKENS, seconds=60)
+        ticket = target.open_grant("live", TOKENS, seconds=60)
         before = receiver.arena.array.copy()
 
         def all_of_it() -> None:
@@ -161,12 +163,11 @@ async def test_invalid_peer_data_changes_nothing_and_is_counted(tmp_path: FilePa
         await all_is_counted(world)
         assert len(world.sent) >= 6, "the seed draws of most kinds"
 
-        assert target.process.poll() is None
         assert np.array_equal(receiver.arena.array, before)
 
         blocks = (await sender.acquire(OwnerId("live/prefill"), 2)).blocks
         sender.fill(blocks, seed)
-        await sender.push(OwnerId("live/prefill"), ticket, sender.layer_by_layer(TOKENS, TOKENS))
-        assert await receiver.await_grant(ticket) == ticket.grant.blocks
+        await world.source.send("live/prefill", ticket)
+        assert await target.await_grant(ticket) == ticket.grant.blocks
         assert np.array_equal(receiver.tokens(ticket.grant.blocks, TOKENS), sender.tokens(blocks, TOKENS))
-        assert "Traceback" not in target.log.read_text()
+        assert "Traceback" not in caplog.text

@@ -8,55 +8,27 @@ import os
 import socket
 import threading
 from pathlib import Path
-from typing import Any, cast
 from unittest import mock
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from kvferry.clock import ManualClock
 from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.handoff import DataEndpoint, Grant, PagesReady
+from kvferry.handoff import DataEndpoint
 from kvferry.kvstore.arena import attach_arena, create_arena
 from kvferry.kvstore.daemon import main, threads
 from kvferry.kvstore.daemon.attachment import sockets
 from kvferry.kvstore.daemon.attachment.sockets import MemorySocket, SocketDir
-from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.membership import announcer as announcer_module
 from kvferry.kvstore.daemon.membership.announcer import Announcer
-from kvferry.kvstore.daemon.transfers import doorbell as bells
-from kvferry.kvstore.daemon.transfers.push_queues import clip_span
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import NodeInfo
-from kvferry.transfer.native import Doorbell
-from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, RequestId
-from tests.kvstore.daemon.small_node import WORKER
-from tests.support import linux
+from kvferry.types import Incarnation, NodeAddress, NodeId
+from tests.support.daemons import Worker, eventually, rank_info
 
 NODE = NodeInfo(NodeAddress(NodeId("n"), Incarnation("0" * 16)), "127.0.0.1:1", DataEndpoint("h", "/d", "t:1"), None)
-
-
-@given(
-    first=st.integers(0, 30),
-    count=st.integers(0, 30),
-    layers=st.integers(0, 3),
-    cached=st.integers(0, 30),
-    owed=st.integers(0, 30),
-)
-def test_page_range_is_clipped_to_the_tokens_that_the_receiver_still_needs(
-    first: int, count: int, layers: int, cached: int, owed: int
-) -> None:
-    grant = Grant(GrantId(1), Epoch(1), RequestId("r"), (), cached + owed, cached)
-    part = clip_span(PagesReady(5, layers, first, count), grant)
-    expected = [t for t in range(first, first + count) if cached <= t < cached + owed] if layers else []
-    if part is None:
-        assert expected == []
-    else:
-        assert (part.first_layer, part.layers) == (5, layers)
-        assert list(range(part.first_token, part.first_token + part.tokens)) == expected
 
 
 class FlakyDirectory(EmbeddedDirectory):
@@ -145,14 +117,12 @@ async def test_sidecar_shares_its_memory_arena_only_with_processes_of_the_same_u
     arena = create_arena(4096, None)
     path = tmp_path / "memory.sock"
     server = MemorySocket(path, arena)
-    doorbell = (linux.memfd_create("ring"), os.eventfd(0))
-    attached: list[tuple[int, tuple[int, int]]] = []
-    task = asyncio.create_task(server.run(lambda: attached[-1] if attached else None))
+    state = mock.Mock(session_or_none=None)
+    task = asyncio.create_task(server.run(state))
     with pytest.raises(PeerUnavailableError, match="while a worker is attached"):
         await asyncio.to_thread(attach_arena, path, arena.size, 7, 30)
-    attached.append((7, doorbell))
-    memory = await asyncio.to_thread(attach_arena, path, arena.size, 7, 30)
-    theirs = memory.arena
+    state.session_or_none = mock.Mock(number=7)
+    theirs = await asyncio.to_thread(attach_arena, path, arena.size, 7, 30)
     theirs.array[5] = 9
     assert arena.array[5] == 9
     theirs.close()
@@ -160,11 +130,27 @@ async def test_sidecar_shares_its_memory_arena_only_with_processes_of_the_same_u
     monkeypatch.setattr(sockets, "_PEER_CREDENTIALS", stranger)
     with pytest.raises(PeerUnavailableError, match="own user only"):
         await asyncio.to_thread(attach_arena, path, arena.size, 7, 30)
-    for fd in (*doorbell, memory.ring_fd, memory.event_fd):
-        os.close(fd)
     task.cancel()
     server.close()
     arena.close()
+
+
+async def test_detached_worker_cannot_map_the_arena_even_after_another_worker_attaches(tmp_path: Path) -> None:
+    config = DaemonConfig(node="n", socket_dir=tmp_path / "n", pool_bytes=64 << 10)
+    path = config.socket_dir / "memory.sock"
+
+    async def is_detached() -> bool:
+        return node.state.session_or_none is None
+
+    async with main.serve(config) as node:
+        async with Worker(config.socket_dir, rank_info()) as first:
+            number = first.attached.attachment
+        await eventually(is_detached, "detached")
+        with pytest.raises(PeerUnavailableError, match="while a worker is attached"):
+            await asyncio.to_thread(attach_arena, path, node.arena_bytes, number, 5)
+        async with Worker(config.socket_dir, rank_info()):
+            with pytest.raises(PeerUnavailableError, match="another worker has attached"):
+                await asyncio.to_thread(attach_arena, path, node.arena_bytes, number, 5)
 
 
 async def test_request_to_map_the_arena_is_answered_after_the_sidecar_briefly_runs_out_of_file_descriptors(
@@ -181,7 +167,7 @@ async def test_request_to_map_the_arena_is_answered_after_the_sidecar_briefly_ru
 
     monkeypatch.setattr(loop, "sock_accept", out_of_descriptors)
     server = MemorySocket(tmp_path / "memory.sock", arena)
-    task = asyncio.create_task(server.run(lambda: None))
+    task = asyncio.create_task(server.run(mock.Mock(session_or_none=None)))
     with pytest.raises(PeerUnavailableError, match="while a worker is attached"):
         await asyncio.to_thread(attach_arena, tmp_path / "memory.sock", arena.size, 7, 30)
     assert "Too many open files" in caplog.text
@@ -205,31 +191,6 @@ async def test_background_call_is_retried_until_its_thread_can_be_started(monkey
     monkeypatch.setattr(threading.Thread, "start", started)
     assert await threads.in_own_thread(lambda: 5) == 5
     assert len(refused) == 2
-
-
-@pytest.mark.parametrize("lacking", ["descriptors", "threads"])
-async def test_worker_attach_fails_with_a_retryable_error_if_the_sidecar_is_out_of_descriptors_or_threads(
-    lacking: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made: list[int] = []
-
-    def rung(*descriptors: int) -> Doorbell:
-        made.extend(descriptors)
-        if lacking == "descriptors":
-            raise OSError(errno.EMFILE, "Too many open files")
-        return Doorbell(*descriptors)
-
-    def started(_: bells.DoorbellReader) -> None:
-        raise RuntimeError("can't start new thread")
-
-    monkeypatch.setattr(bells, "Doorbell", rung)
-    node = CachePool(NODE.address, NODE.endpoint, 1 << 20, ManualClock(), cast("Any", None), lambda _: None)
-    node.start_reader = started
-    with pytest.raises(PeerUnavailableError, match=r"Too many open files|can't start new thread"):
-        await node.attach(WORKER)
-    for descriptor in made:
-        with pytest.raises(OSError, match="Bad file descriptor"):
-            os.fstat(descriptor)
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.proto.codec import rpc
 from kvferry.types import Role
 from tests.kvstore.daemon.local_sidecars import daemons
-from tests.support.daemons import ROOT, Daemon, Worker, directory_server, eventually, is_alive, worker_info
+from tests.support.daemons import ROOT, Daemon, Worker, directory_server, eventually, is_alive, rank_info, worker_info
 from tests.support.redis_server import RedisServer
 
 CANNOT = "cannot announce this node"
@@ -54,7 +54,7 @@ async def stops_and_withdraws_at_once(folder: Path) -> bool:
     """One life of the daemon, which leaves nothing."""
     async with daemon_and_directory(folder) as (daemon, directory):
         await daemon.ready(directory)
-        async with Worker(daemon.socket_dir, worker_info()) as worker:
+        async with Worker(daemon.socket_dir, rank_info()) as worker:
             over = asyncio.create_task(worker.over())
             before = time.monotonic()
             assert await daemon.stop() == 0
@@ -112,11 +112,11 @@ async def test_sidecar_updates_the_directory_at_once_when_its_worker_attaches_or
     async with daemons(tmp_path, "n") as (directory, (daemon,)):
 
         async def shows(role: Role | None) -> bool:
-            return [node.worker and node.worker.role for node in await directory.nodes()] == [role]
+            return [node.worker and node.worker.role for node in await directory.nodes() if node.sidecar] == [role]
 
         async with Worker(daemon.socket_dir, worker_info(Role.DECODE)) as worker:
             await eventually(lambda: shows(Role.DECODE), "the worker")
-            assert [node.worker and node.worker.layout for node in await directory.nodes()] == [worker.layout]
+            assert [node.worker and node.worker.layout for node in await directory.nodes() if node.sidecar] == [worker.layout]
         await eventually(lambda: shows(None), "no worker")
 
 

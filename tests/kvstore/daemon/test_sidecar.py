@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import json
+import mmap
 import socket
 import threading
 from dataclasses import replace
@@ -12,10 +13,9 @@ import pytest
 
 from kvferry.cli import blocks
 from kvferry.common.options import parse
-from kvferry.config import Common, DaemonConfig, PathPolicy
+from kvferry.config import DEFAULT_POOL_BYTES, Common, DaemonConfig, PathPolicy
 from kvferry.control import Drain, Empty, FindBlocks
 from kvferry.errors import NotFoundError, PeerUnavailableError, StaleGrantError
-from kvferry.kvstore.daemon import sidecar as sidecar_module
 from kvferry.kvstore.daemon.pools import lifecycle
 from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
 from kvferry.proto.codec import api, rpc
@@ -27,6 +27,7 @@ from tests.support.daemons import (
     FINGERPRINT,
     LAYOUT,
     eventually,
+    find_store,
     workers_listed,
 )
 
@@ -105,13 +106,23 @@ async def test_sidecar_registers_its_memory_on_a_background_thread_and_not_again
     assert threading.current_thread() not in threads
 
 
-async def test_sidecars_default_pool_memory_grows_to_fit_the_engines_kv_cache(tmp_path, monkeypatch):
-    monkeypatch.setattr(sidecar_module, "DEFAULT_POOL_BYTES", POOL_BYTES)
+async def test_sidecars_default_pool_memory_starts_at_one_page_and_grows_to_fit_the_engines_kv_cache(tmp_path):
     large = replace(LAYOUT, heads=4, blocks=200)
     async with cluster_in(tmp_path) as cluster:
-        node, _ = [await cluster.sidecar(name) for name in "pd"]
+        node, _ = [await cluster.sidecar(name, pool_bytes=DEFAULT_POOL_BYTES, disk_dir=tmp_path / name / "disk") for name in "pd"]
+        assert node.arena_bytes == mmap.PAGESIZE
         await hand_off(*[await cluster.engine(name, 2, layout=large) for name in "pd"])
         assert node.arena_bytes >= large.pool_bytes // 2 > POOL_BYTES
+
+
+@pytest.mark.parametrize("is_rank_first", [False, True])
+async def test_required_store_takes_the_pool_bytes_unless_a_rank_has_them(tmp_path, is_rank_first):
+    async with cluster_in(tmp_path) as cluster:
+        node, _ = [await cluster.sidecar(name) for name in "pd"]
+        prefill = await cluster.engine("p", 1) if is_rank_first else None
+        store = await find_store(node, tmp_path / "p")
+        assert (store.arena_bytes, node.arena_bytes) == (POOL_BYTES, POOL_BYTES if is_rank_first else mmap.PAGESIZE)
+        await hand_off(prefill or await cluster.engine("p", 1), await cluster.engine("d", 1))
 
 
 async def test_drain_waits_for_running_requests_and_migrates_every_ranks_cached_blocks(tmp_path, monkeypatch):

@@ -143,13 +143,13 @@ async def test_rdma_recovers_when_one_of_two_devices_is_deleted_and_returns(netw
 async def test_handoff_takes_the_other_rail_when_a_device_is_deleted_under_it(network, tmp_path, host):
     rails = [network.add_rail() for _ in range(2)]
     async with daemons(tmp_path, HOSTS, "allow=rdma,tcp") as pair:
-        await pair.hand_off("before")
-        before = pair.decode.pages().copy()
+        await pair.hand_off()
+        before = pair.decode.kv.copy()
         second_half = asyncio.Event()
-        moving = asyncio.create_task(pair.hand_off("cut", second_half, tokens=512))
+        moving = asyncio.create_task(pair.hand_off(second_half, tokens=512))
 
         async def has_begun():
-            return not np.array_equal(pair.decode.pages(), before)
+            return not np.array_equal(pair.decode.kv, before)
 
         await eventually(has_begun, "the first pages arrive", SECONDS)
         await asyncio.to_thread(rails[0][host].delete_device)

@@ -26,7 +26,7 @@ async def test_sidecar_finds_the_only_working_rail_of_eight_and_finds_it_again_a
         async def wait_for_rails(port):
             started = time.monotonic()
             while True:
-                report = await pair.hand_off("r", tokens=16)
+                report = await pair.hand_off(tokens=16)
                 status = await pair.source.status()
                 if report.path is Path.RDMA and [use.port for use in status.rails if use.rails] == [port]:
                     print(f"{port} carries the hand-offs after {time.monotonic() - started:.1f} s")

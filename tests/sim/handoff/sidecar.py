@@ -101,7 +101,7 @@ class Sidecar:
             address = NodeAddress(NodeId(name), Incarnation(f"{self._random.getrandbits(64):016x}"))
             endpoint = DataEndpoint(spec.host, f"{name}/data.sock", f"{name}:2")
             create = partial(self._create_generation, number, GrantNumbers(self._random))
-            self.pools.append(BasePool(address, endpoint, _ARENA_BYTES, self._clock, create, lambda _: None))
+            self.pools.append(BasePool(address, endpoint, _ARENA_BYTES, self._clock, create))
             control.listen(self.process, f"unix:{name}", [[(api.ATTACH, partial(self._attach, number))]])
         await asyncio.gather(*(pool.holds.sweep() for pool in self.pools))
 

@@ -17,9 +17,7 @@ import msgspec
 from kvferry.errors import DeadlineExceededError, KvferryError
 from kvferry.kvstore.daemon.blocks import store
 from kvferry.kvstore.daemon.handoff import callers, peers, ranks
-from kvferry.kvstore.daemon.pools import base
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.framed import FramedChannel
 from kvferry.transfer import engine as transfer_engine
 from kvferry.transfer.exchange import rates, turns
 from kvferry.transfer.exchange.fills import FillTable
@@ -55,7 +53,6 @@ from tests.sim.loop import Life, StuckError, current
 _HEALTHY_SECONDS = 9.0
 _FAULTY_SECONDS = 90.0
 _NAP_SECONDS = 3.0
-_NO_DOORBELL = SimpleNamespace(close=lambda: None, join=lambda _: True)
 
 
 class World:
@@ -454,8 +451,6 @@ class World:
                 (link, "Marks", self._open_marks),
                 (peers, "_open_socket", self._connect_peer),
                 (callers.Callers, "_shake_hands", lambda *_: asyncio.get_running_loop().run_in_executor(None, lambda: None)),
-                (FramedChannel, "try_connect", lambda *_: asyncio.sleep(0)),
-                (base, "DoorbellReader", lambda *_: _NO_DOORBELL),
                 (store, "BlockPool", WatchedPool),
                 (store, "GrantTable", WatchedGrants),
                 (transfer_engine, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_ON_WAY),

@@ -31,7 +31,6 @@ from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.cache import members
 from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.announcer import Announcer, Reporter
-from kvferry.kvstore.daemon.pools import base
 from kvferry.kvstore.daemon.replication.replicator import Replicator
 from kvferry.kvstore.daemon.tiers import disk, disk_blocks, disk_threads, object_uploads, restorer
 from kvferry.kvstore.disk import stripes
@@ -205,7 +204,6 @@ class Machine:
         self._channels = ChannelNet(self.net)
         self._listeners = {}  # the process and handler of each Unix socket other than gRPC's
         self._arenas = []
-        self._doorbell = os.eventfd(0)
 
     @contextmanager
     def installed(self):
@@ -219,7 +217,6 @@ class Machine:
             for original in originals:
                 setattr(*original)
             self.files.close()
-            os.close(self._doorbell)
             for arena in self._arenas:
                 arena.close()
 
@@ -251,8 +248,6 @@ class Machine:
             (sys.modules.get("kvferry.kvstore.daemon.attachment.opener", sidecar), "find_nodes", lambda *_, **__: ()),
             (sidecar, "find_expected_ports", lambda _: ()),
             (sidecar, "SystemRandom", lambda: random),
-            (base, "DoorbellReader", self._open_doorbell),
-            (attachment, "Doorbell", _Stub),
             (SimLink, "_require_bounded", lambda *_: None),
             (arenas, "socket", SimpleNamespace(**{**vars(socket), "socket": self._connect_memory})),
             (arenas, "Arena", partial(self._map, arenas.Arena)),
@@ -305,12 +300,6 @@ class Machine:
         """Return the time of day on the current process's host, in nanoseconds."""
         skew_seconds = getattr(current(), "skew_seconds", 0.0)
         return EPOCH_SECONDS * 10**9 + round((self._loop.time() + skew_seconds) * 1e9)
-
-    def _open_doorbell(self, *_):
-        reader = _Stub()
-        reader.descriptors = (self._doorbell, self._doorbell)
-        reader._thread = _Stub()
-        return reader
 
     def _open_data_port(self, *_):
         port = _Stub()

@@ -17,7 +17,6 @@ from vllm.v1.worker.gpu import kv_connector
 
 from kvferry.common.prefixes import prompt_keys
 from kvferry.kvstore.daemon.handoff import callers, peers
-from kvferry.kvstore.daemon.pools import base
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.transfer.exchange.marks import Marks
@@ -43,8 +42,6 @@ from tests.sim.vllm import threads
 from tests.sim.vllm.device import Copier
 
 engine_check._exists = cache(engine_check._exists)  # Every rank of every run repeats the start-up check.
-
-_NO_DOORBELL = SimpleNamespace(close=lambda: None, join=lambda _: True)
 
 
 def _ignore(*_, **__):
@@ -104,7 +101,7 @@ class _Sockets:
         sidecar = self._find_sidecar(directory)
         if (pool := sidecar.pools.get(str(directory))) is None or pool.address != attached.address:
             raise attachment.PeerUnavailableError("the sidecar has restarted")
-        return SimpleNamespace(array=sidecar.arenas[str(directory)], close=_ignore), None
+        return SimpleNamespace(array=sidecar.arenas[str(directory)], close=_ignore)
 
     async def connect_framed(self, directory):
         channel = rpc.connect(f"unix:{directory}/control.sock")
@@ -146,7 +143,6 @@ def replace_edges(world):
         (endpoint, "use_local_credentials", lambda *_, **__: None),  # Simulated sockets have no TLS.
         (store_rank, "identify_socket", lambda _: (1,)),
         (store_scheduler, "identify_socket", lambda _: (1 + world.plan.has_remote_ranks,)),
-        (base, "DoorbellReader", lambda *_: _NO_DOORBELL),
         (SimLink, "_require_bounded", _ignore),
         (sys, "argv", ["vllm", "serve"]),
         (setup, "read_topology", lambda engine: replace(read_topology(engine), is_lockstep=world.plan.is_lockstep)),

@@ -71,7 +71,7 @@ class Sidecar:
             address = NodeAddress(NodeId(name.replace("/", ".")), Incarnation(f"{self._random.getrandbits(64):016x}"))
             endpoint = DataEndpoint(self._spec.name, f"{name}/data.sock", f"{name}:2")
             create = partial(self._create_generation, name, GrantNumbers(self._random))
-            pool = self.pools[name] = kind(address, endpoint, 0, self._clock, create, lambda _: None)
+            pool = self.pools[name] = kind(address, endpoint, 0, self._clock, create)
             services = PoolServices(pool, EmbeddedDirectory(self._clock), self._random, send_pull=None)
             handlers = dict(services.build_attachment_handlers())
             handlers[api.ATTACH] = partial(self._attach, name, handlers[api.ATTACH])

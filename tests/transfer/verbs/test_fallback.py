@@ -42,7 +42,7 @@ from kvferry.transfer.verbs.watcher import PortWatcher
 from kvferry.transfer.verbs.way import Way
 from kvferry.types import OwnerId, Path
 from tests.fakes.vllm import free_port
-from tests.support.daemons import Worker, directory_server, eventually, worker_info
+from tests.support.daemons import Worker, directory_server, eventually, rank_info, worker_info
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, Rig, send, spans_by_layer
 from tests.transfer.verbs.rdma_machine import add_device, write
 
@@ -412,7 +412,7 @@ async def test_sidecar_that_requires_rdma_waits_for_its_first_port(verbs, tmp_pa
     config = DaemonConfig(
         node="n", socket_dir=tmp_path / "n", pool_bytes=64 << 10, path=PathPolicy.parse("rdma"), metrics_listen=address
     )
-    async with serve(config) as node, Worker(config.socket_dir, worker_info()), httpx.AsyncClient(trust_env=False) as http:
+    async with serve(config) as node, Worker(config.socket_dir, rank_info()), httpx.AsyncClient(trust_env=False) as http:
 
         async def expect(status, cause):
             warnings = [f"KV cannot be transferred: --path requires RDMA, but {cause}. Run `kvferry doctor` for details."]

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.support.daemons import Daemon, all_free, directory_server, eventually
+from tests.support.daemons import Daemon, StoreDaemon, all_free, directory_server, eventually
 from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.support.engines import POOL_BYTES, Engine, Pair
 from tests.vllm.support.fleet import NUM_OUTPUT_TOKENS, expected_tokens, make_prompts
@@ -33,7 +33,10 @@ async def engines(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tup
     socket = folder / "directory.sock"
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
         names = [f"{name}-{rank}" for name in ("prefill", "decode", "store") for rank in range(RANKS)]
-        daemons = {name: Daemon(name, folder, f"unix:{socket}", pool_bytes=POOL_BYTES) for name in names}
+        daemons = {}
+        for name in names:
+            kind = StoreDaemon if name.startswith("store") else Daemon
+            daemons[name] = kind(name, folder, f"unix:{socket}", pool_bytes=POOL_BYTES)
         for daemon in daemons.values():
             stack.push_async_callback(daemon.close)
             await daemon.ready(directory)

@@ -19,7 +19,7 @@ import pytest_asyncio
 from kvferry.control import ListPrompts
 from kvferry.node import ReadCount
 from kvferry.proto.codec import api
-from tests.support.daemons import Daemon, all_free, directory_server, eventually
+from tests.support.daemons import StoreDaemon, all_free, directory_server, eventually
 from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.support.engines import POOL_BYTES, Engine
 from tests.vllm.support.installed import PYTHON
@@ -32,7 +32,7 @@ BLOCK = 32
 class Stored:
     """An engine that hands nothing over, with a store beside it."""
 
-    def __init__(self, model: Path, store: Daemon, *, as_on_gpu: bool) -> None:
+    def __init__(self, model: Path, store: StoreDaemon, *, as_on_gpu: bool) -> None:
         self.store = store
         self.events = f"ipc://{store.socket_dir}.events"
         own = str(store.socket_dir)
@@ -58,7 +58,7 @@ async def engines(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tup
     model = tiny_llama(folder / "model", head_dim=32)
     socket = folder / "directory.sock"
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
-        stores = [Daemon(name, folder, f"unix:{socket}", pool_bytes=POOL_BYTES) for name in ("a", "b")]
+        stores = [StoreDaemon(name, folder, f"unix:{socket}", pool_bytes=POOL_BYTES) for name in ("a", "b")]
         for store in stores:
             stack.push_async_callback(store.close)
             await store.ready(directory)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import signal
 from pathlib import Path as FilePath
 from typing import Any
@@ -14,52 +13,20 @@ import pytest
 from kvferry.control import Acquire, Seal
 from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.keys import BlockKey
-from kvferry.kvstore.arena import attach_arena
 from kvferry.proto.codec import api
 from kvferry.types import OwnerId
 from kvferry.workers import attachment as attachment_module
 from kvferry.workers.attachment import Attachment, keep_attached
-from tests.support.daemons import Daemon, all_free, directory_server, eventually, worker_info
-
-
-async def test_worker_reconnects_to_its_sidecar_after_their_notification_channel_breaks(tmp_path: FilePath) -> None:
-    attachments = asyncio.Queue[Attachment]()
-    lost = asyncio.Queue[PeerUnavailableError]()
-    async with directory_server(tmp_path / "d") as directory:
-        daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
-        tie = asyncio.create_task(keep_attached(daemon.socket_dir, worker_info(), attachments.put, lost.put))
-        arenas = []
-        try:
-            await daemon.ready(directory)
-            first = await attachments.get()
-            arenas.append(first.arena)
-            memory = await asyncio.to_thread(
-                attach_arena, daemon.socket_dir / "memory.sock", first.arena.size, first.attached.attachment, 30
-            )
-            arenas.append(memory.arena)
-            os.pwrite(memory.ring_fd, b"\xff" * 8, 64)
-            os.eventfd_write(memory.event_fd, 1)
-            for descriptor in (memory.ring_fd, memory.event_fd):
-                os.close(descriptor)
-            async with asyncio.timeout(60):
-                assert "the ring's head" in str(await lost.get())
-                second = await attachments.get()
-            arenas.append(second.arena)
-            await second.ask(api.ACQUIRE, Acquire(OwnerId("held"), (), 2))
-        finally:
-            tie.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await tie
-            for arena in arenas:
-                arena.close()
-            await daemon.close()
+from tests.support.daemons import StoreDaemon, all_free, directory_server, eventually, open_store, worker_info
 
 
 async def test_keys_that_the_directory_would_refuse_are_not_stored(tmp_path: FilePath) -> None:
     attachments = asyncio.Queue[Attachment]()
     async with directory_server(tmp_path / "d") as directory:
-        daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
-        tie = asyncio.create_task(keep_attached(daemon.socket_dir, worker_info(), attachments.put, asyncio.Queue[Any]().put))
+        daemon = StoreDaemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
+        tie = asyncio.create_task(
+            keep_attached(daemon.socket_dir, worker_info(), attachments.put, asyncio.Queue[Any]().put, open_store)
+        )
         try:
             await daemon.ready(directory)
             attached = await attachments.get()
@@ -92,8 +59,8 @@ async def test_worker_reconnects_after_a_sidecar_timeout_and_leaks_no_blocks(
         return len(attachments) == times
 
     async with directory_server(tmp_path / "d") as directory:
-        daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
-        tie = asyncio.create_task(keep_attached(daemon.socket_dir, worker_info(), attached, detached))
+        daemon = StoreDaemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
+        tie = asyncio.create_task(keep_attached(daemon.socket_dir, worker_info(), attached, detached, open_store))
         try:
             await daemon.ready(directory)
             await eventually(lambda: has_attached(1), "attached")

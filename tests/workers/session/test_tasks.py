@@ -38,7 +38,7 @@ async def test_sidecar_call_timeout_stops_copies_before_it_closes_the_connection
 
     monkeypatch.setattr("kvferry.proto.codec.rpc.call", time_out)
     pool = SimpleNamespace(address="pool", membership=0, close=close)
-    attachment = Attachment(pool, None, None, pool, on_timeout=lambda: events.append("stopped"))
+    attachment = Attachment(pool, None, pool, on_timeout=lambda: events.append("stopped"))
     with pytest.raises(PeerUnavailableError, match="Seal timed out"):
         await Hold(Tasks(asyncio.get_running_loop()), attachment, ()).seal()
     assert events == ["stopped", "closed"]

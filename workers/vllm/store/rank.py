@@ -19,12 +19,14 @@ from pathlib import Path
 from kvferry.common import logs, tracing
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.waiting import wait_for_event
+from kvferry.control import OpenPool, PoolPurpose
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.kvstore.arena import Arena
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
+from kvferry.proto.codec import api
 from kvferry.types import RequestId
-from kvferry.workers.attachment import Attachment, EngineSession
+from kvferry.workers.attachment import Attachment, EngineSession, request_pool
 from kvferry.workers.device.base import DeviceEvent, HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy
@@ -94,6 +96,7 @@ class RankStore(EngineSession):
         copying: A lock that is held while a copy starts. Code that moves the KV cache to other memory must take it, and then wait
             for the running copies.
         copier: Copies between device and host memory. It is None if the KV cache is in host memory.
+        is_separate: Whether ``directory`` is that of a sidecar that only serves as the store, instead of that of a store pool.
 
     Attributes:
         access: The details that vLLM's scheduler needs to reach the same store, or None while the rank is not connected.
@@ -107,10 +110,14 @@ class RankStore(EngineSession):
         loop: asyncio.AbstractEventLoop,
         copying: threading.Lock,
         copier: Copier | None = None,
+        *,
+        is_separate: bool = False,
     ) -> None:
         super().__init__()
         self.access: StoreAccess | None = None
         self.directory = directory
+        self._pool_dir = directory
+        self._locate = self._open_pool if is_separate else None
         self.share = share
         self._worker = worker
         self._loop = loop
@@ -134,7 +141,7 @@ class RankStore(EngineSession):
         self._num_running = 0
         # The finished store reads and writes that the engine thread has yet to collect, as (copy, is a read, succeeded).
         self._results: list[tuple[Copy, bool, bool]] = []
-        loop.call_soon_threadsafe(self.attach, directory, self._with_order(worker))
+        loop.call_soon_threadsafe(self.attach, directory, self._with_order(worker), self._locate)
 
     def wait_until_attached(self, seconds: float) -> None:
         asyncio.run_coroutine_threadsafe(self._await_attachment(seconds), self._loop).result()
@@ -236,9 +243,9 @@ class RankStore(EngineSession):
             self._copier.start_pinning(self._pinned, StoreMemory(pages, partial(_is_backed, attachment.arena)))
         pool = f"{attached.address}/{attached.membership or -attached.attachment}"
         has_shards = any(shard.fingerprint != worker.fingerprint for shard in worker.shards)
-        socket_id = identify_socket(self.directory)
+        socket_id = identify_socket(self._pool_dir)
         num_ranks = self.share.num_ranks
-        access = StoreAccess(pool, self.directory, worker.fingerprint, attached.membership, socket_id, has_shards, num_ranks)
+        access = StoreAccess(pool, self._pool_dir, worker.fingerprint, attached.membership, socket_id, has_shards, num_ranks)
         with self._copying:
             self._session = attachment
             self._pool_layout = attached.layout
@@ -251,6 +258,11 @@ class RankStore(EngineSession):
         self._unmap()
         report_off(OptionalFeature.STORE, "the engine has lost the store's sidecar")
 
+    async def _open_pool(self, socket_dir: Path) -> Path:
+        pool = await request_pool(socket_dir, api.OPEN_POOL, OpenPool(PoolPurpose.STORE, 0, 0, num_ranks=1, is_required=True))
+        self._pool_dir = socket_dir / pool.name
+        return self._pool_dir
+
     async def _await_attachment(self, seconds: float) -> None:
         if not await self.wait(seconds) and self.access is None:
             report_off(OptionalFeature.STORE, "the engine has not yet attached to the store's sidecar")
@@ -259,7 +271,7 @@ class RankStore(EngineSession):
         seconds = _UPDATE_SECONDS if self.access else 0
         await self.detach()
         self._worker = worker
-        _ = self.attach(self.directory, self._with_order(worker))
+        _ = self.attach(self.directory, self._with_order(worker), self._locate)
         if not await self.wait(seconds) and seconds and self.access is None:
             report_off(OptionalFeature.STORE, "the engines that share it do not all have the same weights")
 

@@ -68,8 +68,8 @@ def test_miss_on_an_evicted_block_is_attributed_to_eviction_and_counted() -> Non
 def test_sent_bytes_are_counted_by_namespace() -> None:
     world = World()
     world.prefill("r1-1", KEYS[:1])
-    for request, namespace in (("r1-1", ACME), ("r2-1", ACME), ("read-1", Namespace("other")), ("probe-1-1", ACME)):
-        world.lookups.sent(RequestId(request), namespace, 1000)
+    for namespace in (ACME, ACME, Namespace("other")):
+        world.lookups.sent(namespace, 1000)
     assert [(use.namespace, use.sent_bytes) for use in world.lookups.uses()] == [(ACME, 2000), ("other", 1000)]
 
 
@@ -100,7 +100,7 @@ def test_cache_salts_are_counted_under_their_tenant():
     salted = derive_namespace(ACME, "alice")
     world.prefill("r1-1", KEYS[:1])
     world.prefill("r2-1", KEYS[1:3], salted)
-    world.lookups.sent("r2-1", salted, 7)
+    world.lookups.sent(salted, 7)
     [use] = world.lookups.uses()
     assert (use.namespace, use.missed, use.sent_bytes) == (ACME, (MissCount(MissReason.NEVER_STORED, 3),), 7)
     assert world.lookups.of("r2")[0].namespace == salted

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from kvferry.clock import ManualClock
-from kvferry.control import OpenGrant
 from kvferry.errors import (
     CancelledByCallerError,
     DeadlineExceededError,
@@ -21,10 +20,10 @@ from kvferry.errors import (
 )
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.blocks.ledger import DEADLOCK_SECONDS, GrantNumbers
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.transfer.integrity.checksums import CHECKSUM_EVERY
-from kvferry.types import BlockState, Epoch, GrantId, OwnerId, Pin, PoolCounts, RequestId, Verify, decode_owner, prefill_owner
+from kvferry.types import BlockState, Epoch, GrantId, OwnerId, PoolCounts, RequestId, Verify, decode_owner
 from tests.kvstore.daemon.blocks.store_rig import FINGERPRINT, KEYS, LAYOUT, REGION, FakeWindows
 
 LOST = PeerUnavailableError("the worker left")
@@ -38,7 +37,7 @@ class World:
     settled: list[GrantId] = field(default_factory=list)
 
     def open(self, request: str = "r", tokens: int = 6, keys: tuple[BlockKey, ...] = (), seconds: float = 10.0) -> Grant:
-        return self.store.open_grant(OpenGrant(RequestId(request), tokens, keys, seconds))
+        return self.store.open_grant(RequestId(request), tokens, keys, seconds)
 
     def arrive(self, grant: Grant, span: PagesReady | None = None) -> None:
         span = span or whole(grant)
@@ -79,7 +78,6 @@ def test_blocks_for_an_incoming_transfer_stay_reserved_until_the_worker_takes_th
     world.clock.advance(1000)
     world.store.expire()
     assert world.store.counts().owned == 2
-    world.store.extend(decode_owner(RequestId("r")), 1)
     world.store.release(decode_owner(RequestId("r")))
     assert all_free(world.store)
 
@@ -90,7 +88,7 @@ def verifying(world: World, verify: Verify) -> Store:
 
 def test_incoming_transfer_requires_checksums(world: World) -> None:
     store = verifying(world, Verify.SAMPLED)
-    assert store.open_grant(OpenGrant(RequestId("a"), 6, (), 10.0)).checksum_every == CHECKSUM_EVERY[Verify.SAMPLED]
+    assert store.open_grant(RequestId("a"), 6, (), 10.0).checksum_every == CHECKSUM_EVERY[Verify.SAMPLED]
 
 
 def test_each_incoming_transfer_has_its_own_id_and_generation_number(world: World) -> None:
@@ -255,11 +253,9 @@ def test_aborting_an_unknown_incoming_transfer_does_nothing(world: World) -> Non
     assert world.settled == []
 
 
-def test_worker_cannot_extend_or_cache_a_requests_blocks_while_their_kv_is_still_being_received(world: World) -> None:
+def test_worker_cannot_cache_a_requests_blocks_while_their_kv_is_still_being_received(world: World) -> None:
     grant = world.open()
     owner = decode_owner(grant.request)
-    with pytest.raises(StaleGrantError, match="cannot use its blocks yet"):
-        world.store.extend(owner, 1)
     with pytest.raises(StaleGrantError, match="cannot use its blocks yet"):
         world.store.seal(owner, grant.blocks[:1], KEYS[:1])
 
@@ -326,60 +322,3 @@ def test_error_of_a_failed_incoming_transfer_is_forgotten_after_many_later_failu
         world.store.adopt(first.grant, first.epoch)
     with pytest.raises(PeerUnavailableError):
         world.store.adopt(last.grant, last.epoch)
-
-
-def ask_for(seconds: float, world: World, request: str) -> None:
-    """As a worker does that finds the pool full."""
-    for _ in range(round(seconds * 10)):
-        with pytest.raises(OutOfBlocksError):
-            world.store.acquire(prefill_owner(RequestId(request)), (), 5)
-        world.clock.advance(0.1)
-
-
-def test_blocks_reserved_for_incoming_kv_are_preempted_for_a_possibly_deadlocked_prefill(world: World) -> None:
-    grant = world.open("b", tokens=20)
-    ask_for(DEADLOCK_SECONDS, world, "a")
-    assert world.settled == []
-    world.clock.advance(0.01)
-    with pytest.raises(OutOfBlocksError):
-        world.store.acquire(prefill_owner(RequestId("a")), (), 5)
-    assert grant.grant in world.settled
-    with pytest.raises(OutOfBlocksError, match="was preempted"):
-        world.store.adopt(grant.grant, grant.epoch)
-    assert len(world.store.acquire(prefill_owner(RequestId("a")), (), 5).blocks) == 5
-
-
-def test_request_that_has_waited_too_long_for_free_blocks_preempts_an_incoming_transfer(world: World) -> None:
-    """The ids may say otherwise, where requests wait for others in an engine's queue."""
-    grant = world.open("a", tokens=20)
-    ask_for(3 * DEADLOCK_SECONDS, world, "b")
-    assert world.settled == []
-    world.clock.advance(0.01)
-    with pytest.raises(OutOfBlocksError):
-        world.store.acquire(prefill_owner(RequestId("b")), (), 5)
-    assert grant.grant in world.settled
-
-
-def test_incoming_transfer_is_preempted_for_a_waiting_prefill_if_the_other_blocks_are_pinned(world: World) -> None:
-    before = prefill_owner(RequestId("before"))
-    world.store.seal(before, world.store.acquire(before, (), 3).blocks, KEYS[:3])
-    world.store.release(before)
-    world.store.ask(lambda pool, _: pool.pin(KEYS[:3], Pin.HARD))
-    grant = world.open("b", tokens=12)
-    for _ in range(4):
-        assert world.settled == []
-        with pytest.raises(OutOfBlocksError):
-            world.store.acquire(prefill_owner(RequestId("a")), (), 3)
-        world.clock.advance(DEADLOCK_SECONDS / 2 - 0.01)
-    assert grant.grant in world.settled
-
-
-@pytest.mark.parametrize("why", ["its request comes first", "pages arrived", "nobody insists"])
-def test_incoming_transfer_is_not_preempted_unless_its_reserved_blocks_may_cause_a_deadlock(world: World, why: str) -> None:
-    grant = world.open("a" if why == "its request comes first" else "c", tokens=20)
-    if why == "pages arrived":
-        world.arrive(grant, PagesReady(0, 1, 0, 4))
-    for _ in range(3):
-        ask_for(DEADLOCK_SECONDS / 2, world, "b")
-        world.clock.advance(1.5 if why == "nobody insists" else 0.0)
-    assert world.settled == []

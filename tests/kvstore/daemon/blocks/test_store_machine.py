@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kvferry.clock import ManualClock
-from kvferry.control import OpenGrant
 from kvferry.errors import KvferryError, OutOfBlocksError, PeerUnavailableError
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey, Fingerprint
@@ -82,7 +81,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.numbers += 1
         keys = KEYS if shares else ()
         try:
-            grant = self.store.open_grant(OpenGrant(RequestId(f"r{self.numbers}"), tokens, keys, seconds))
+            grant = self.store.open_grant(RequestId(f"r{self.numbers}"), tokens, keys, seconds)
         except OutOfBlocksError:
             return
         self.grants[grant.grant] = grant

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kvferry.clock import ManualClock
-from kvferry.control import OpenGrant
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey
@@ -65,11 +64,6 @@ class Puts(RuleBasedStateMachine):
         got = self.whole(lambda: self.store.acquire(owner, keys, blocks))
         assert got is None or len(got.blocks) == blocks
 
-    @rule(owner=owners, blocks=st.integers(0, 9))
-    def extend(self, owner: OwnerId, blocks: int) -> None:
-        got = self.whole(lambda: self.store.extend(owner, blocks))
-        assert got is None or len(got) == blocks
-
     @rule(
         owner=owners,
         first=st.integers(0, 2),
@@ -99,7 +93,7 @@ class Puts(RuleBasedStateMachine):
 
     @rule(request=st.sampled_from(REQUESTS), tokens=st.integers(1, 40), keys=any_keys)
     def open_grant(self, request: RequestId, tokens: int, keys: tuple[BlockKey, ...]) -> None:
-        grant = self.whole(lambda: self.store.open_grant(OpenGrant(request, tokens, keys, 60.0)))
+        grant = self.whole(lambda: self.store.open_grant(request, tokens, keys, 60.0))
         self.grants += [grant] if grant else []
 
     @precondition(lambda self: self.grants)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -10,16 +11,26 @@ import numpy as np
 import pytest
 
 from kvferry.config import PathPolicy
-from kvferry.control import PushOpen, Receive
+from kvferry.control import Prefetch, Receive
 from kvferry.errors import MemoryUnavailableError, ProtocolError
 from kvferry.handoff import Ticket
-from kvferry.keys import BlockKey
+from kvferry.keys import NO_NAMESPACE, BlockKey
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
-from kvferry.transfer.send.doorbell import Kind
-from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, prefill_owner
-from tests.support.daemons import LAYOUT, LocalDaemon, Worker, all_free, directory_server, eventually, worker_info
+from kvferry.transfer.transport import TrafficClass
+from kvferry.types import BlockId, RequestId, Role
+from tests.support.daemons import (
+    LAYOUT,
+    LocalDaemon,
+    Worker,
+    all_free,
+    attach_worker,
+    directory_server,
+    eventually,
+    open_store,
+    worker_info,
+)
 
 POOL = replace(LAYOUT, blocks=9)
 R = RequestId("r")
@@ -36,6 +47,7 @@ class Ends:
     prefill: Worker
     decode: Worker
     daemon: LocalDaemon
+    source: LocalDaemon
 
     def receive(self, blocks: tuple[BlockId, ...] = TARGET, cached: int = 0, name: str = R) -> Ticket:
         node = self.daemon.node
@@ -44,7 +56,8 @@ class Ends:
         return Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
 
     async def wait_for(self, ticket: Ticket) -> None:
-        await self.daemon.node.incoming.await_grant(ticket.grant.grant, ticket.grant.epoch)
+        node = self.daemon.node
+        await node.incoming.wait_for(ticket.grant.grant, lambda: node.state.generation.store.conclude(ticket.grant) or None)
 
 
 @pytest.fixture
@@ -58,7 +71,7 @@ async def ends(tmp_path: Path) -> AsyncIterator[Ends]:
             Worker(source.socket_dir, engine(Role.PREFILL, POOL)) as prefill,
             Worker(target.socket_dir, engine(Role.DECODE, POOL)) as decode,
         ):
-            yield Ends(prefill, decode, target)
+            yield Ends(prefill, decode, target, source)
             target.node.state.generation.store.check_invariants()
         for daemon in (source, target):
             await daemon.close()
@@ -69,11 +82,11 @@ async def test_handoff_writes_only_the_uncached_destination_blocks_that_the_deco
     ends.decode.arena.array[:] = 255
     before = ends.decode.pages().copy()
     ticket = ends.receive(cached=POOL.block_tokens)
-    ends.prefill.doorbell.ring(1, 0, POOL.layers, 0, 12, Kind.PAGES)
-    ends.prefill.doorbell.ring(1, 0, 0, 0, 0, Kind.LAST)
-    await ends.prefill.call(api.PUSH, PushOpen(1, prefill_owner(R), ticket, SOURCE))
+    node = ends.source.node
+    handoff = await node.pushes.open(node.state.generation.engine, ticket, SOURCE, 60.0, TrafficClass.HANDOFF, NO_NAMESPACE)
+    handoff.send_all()
+    await asyncio.wrap_future(handoff.future)
     await ends.wait_for(ticket)
-    await ends.decode.release(decode_owner(R))
     expected = before
     expected[:, :, TARGET[1:]] = ends.prefill.pages()[:, :, SOURCE[1:]]
     assert np.array_equal(ends.decode.pages().view(np.uint8), expected.view(np.uint8)), "the first block was there already"
@@ -84,8 +97,6 @@ async def test_destination_blocks_of_a_pending_transfer_are_refused_for_a_second
     ends.receive()
     with pytest.raises(ProtocolError, match="block 8"):
         ends.receive(TARGET[:1], name="other")
-    with pytest.raises(ProtocolError, match="the engine manages block allocation"):
-        await ends.daemon.open_grant("router's", 4)
 
 
 @pytest.mark.parametrize("blocks", [(8, 8), (POOL.blocks, 8)])
@@ -107,27 +118,22 @@ async def test_engine_whose_blocks_do_not_fit_in_the_pool_is_refused(tmp_path: P
         await daemon.close()
 
 
-async def test_cached_blocks_are_discarded_when_an_engine_that_allocates_its_own_blocks_attaches(tmp_path: Path) -> None:
-    keys = (BlockKey(b"k" * 16),)
-    owner = OwnerId("o")
-    async with directory_server(tmp_path / "directory.sock"):
-        daemon = LocalDaemon("d", tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
-        await daemon.start()
-        async with Worker(daemon.socket_dir, worker_info(Role.STORE)) as store:
-            await store.seal(owner, (await store.acquire(owner, 1)).blocks, keys)
-        await eventually(lambda: all_free(daemon), "left")
-        assert daemon.node.state.last_generation.store.find(keys) != (None,)
-        async with Worker(daemon.socket_dir, engine(Role.BOTH, store.layout)) as of_engine:
-            assert of_engine.layout == store.layout
-            assert daemon.node.state.last_generation.store.find(keys) == (None,)
-            with pytest.raises(ProtocolError, match="the engine manages block allocation"):
-                await of_engine.acquire(owner, 1)
-            before = daemon.node.state.last_generation
+async def test_restarted_engine_gets_a_new_generation_because_earlier_peers_may_still_write(tmp_path: Path) -> None:
+    daemon = LocalDaemon("d", tmp_path, "", PathPolicy.AUTO, 64 << 10)
+    await daemon.start()
+    generations = []
+    for _ in range(2):
+        async with Worker(daemon.socket_dir, engine(Role.BOTH, POOL)):
+            generations.append(daemon.node.state.generation)
+    await daemon.close()
+    assert generations[0] is not generations[1]
 
-        async def is_detached() -> bool:
-            return daemon.node.doorbell() is None
 
-        await eventually(is_detached, "left")
-        async with Worker(daemon.socket_dir, engine(Role.BOTH, store.layout)):
-            assert daemon.node.state.last_generation is not before, "whose peers may still write"
-        await daemon.close()
+async def test_transfer_pool_and_store_refuse_each_others_workers_and_calls(ends: Ends) -> None:
+    with pytest.raises(ProtocolError, match="it is not a store"):
+        await ends.daemon.ask(api.PREFETCH, Prefetch((BlockKey(b"k" * 16),)))
+    with pytest.raises(ProtocolError, match="this pool caches no blocks"):
+        await attach_worker(ends.daemon.channel(f"unix:{ends.daemon.socket_dir}/control.sock"), worker_info())
+    with pytest.raises(ProtocolError, match="this pool serves no hand-offs"):
+        async with Worker(await open_store(ends.daemon.socket_dir), engine(Role.BOTH, POOL)):
+            pass

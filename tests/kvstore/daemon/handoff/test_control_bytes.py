@@ -1,4 +1,4 @@
-"""gRPC carries no KV byte: counted by proxies of the test's own between both workers, the router and both daemons.
+"""gRPC carries no KV byte: counted by proxies of the test's own between both workers, both daemons and their caller.
 
 The proxies see every byte of the control channels. While megabytes of KV move, they see some kilobytes, and none of the
 KV's content.
@@ -15,13 +15,17 @@ from pathlib import Path as FilePath
 import numpy as np
 import pytest
 
+from kvferry.control import Lease
+from kvferry.proto.codec import api
 from kvferry.types import OwnerId, Role
-from tests.support.daemons import LAYOUT, Daemon, Worker, directory_server, worker_info
+from tests.kvstore.directory.holders import draw_keys
+from tests.support.daemons import LAYOUT, StoreDaemon, Worker, directory_server, wait_until_grown, worker_info
 
 BIG = replace(LAYOUT, layers=16, heads=8, head_dim=64, block_tokens=16)
 TOKENS = 512
+KEYS = tuple(draw_keys("prompt", BIG.blocks_for(TOKENS)))
 KV_BYTES = BIG.layers * BIG.tensors * TOKENS * BIG.token_bytes
-# The grant's block ids and gRPC's own headers, nothing a layer or chunk: 3.9 kB measured, three times that allowed.
+# Block IDs, keys and gRPC's own headers, and nothing for each layer or chunk.
 CONTROL_BYTES = 12_000
 
 
@@ -60,11 +64,12 @@ class Proxy:
 
 @pytest.mark.usefixtures("plaintext")
 @pytest.mark.parametrize("policy", ["shm", "tcp"])
-async def test_handoff_of_megabytes_of_kv_needs_only_kilobytes_of_control_traffic(tmp_path: FilePath, policy: str) -> None:
+async def test_transfer_of_megabytes_of_kv_needs_only_kilobytes_of_control_traffic(tmp_path: FilePath, policy: str) -> None:
     directory_path = tmp_path / "directory.sock"
     async with directory_server(directory_path) as directory, contextlib.AsyncExitStack() as stack:
         daemons = [
-            Daemon(name, tmp_path, f"unix:{directory_path}", f"--path={policy}", pool_bytes=KV_BYTES * 2) for name in ("p", "d")
+            StoreDaemon(name, tmp_path, f"unix:{directory_path}", f"--path={policy}", pool_bytes=KV_BYTES * 2)
+            for name in ("p", "d")
         ]
         for daemon in daemons:
             stack.push_async_callback(daemon.close)
@@ -75,25 +80,27 @@ async def test_handoff_of_megabytes_of_kv_needs_only_kilobytes_of_control_traffi
             return f"unix:{tmp_path / name}"
 
         workers = []
-        for daemon, role in zip(daemons, (Role.PREFILL, Role.DECODE), strict=True):
+        for daemon in daemons:
             await daemon.ready(directory)
-            control = await through_proxy(f"{daemon.name}-worker", f"unix:{daemon.socket_dir / 'control.sock'}")
+            control = await through_proxy(f"{daemon.name}-worker", f"unix:{daemon.socket_dir / 'store0/control.sock'}")
             workers.append(
-                await stack.enter_async_context(Worker(daemon.socket_dir, worker_info(role, BIG, context=TOKENS), control))
+                await stack.enter_async_context(Worker(daemon.socket_dir, worker_info(Role.STORE, BIG, context=TOKENS), control))
             )
-        prefill, decode = workers
-        assert daemons[1].info is not None
-        router = await through_proxy("d-router", daemons[1].info.control)
-        ticket = await daemons[1].open_grant("r", TOKENS, target=router)
-        source = (await prefill.acquire(OwnerId("s"), BIG.blocks_for(TOKENS))).blocks
+        writer, reader = workers
+        source, _ = daemons
+        for daemon in daemons:
+            await wait_until_grown(daemon, 2 * len(KEYS))
+        blocks = (await writer.acquire(OwnerId("s"), len(KEYS))).blocks
         # The proxies run on this event loop, so blocking it would time out gRPC's keepalive pings.
-        await asyncio.to_thread(prefill.fill, source, seed=3)
-        sent = await asyncio.to_thread(prefill.tokens, source, TOKENS)
+        await asyncio.to_thread(writer.fill, blocks, seed=3)
+        await writer.seal(OwnerId("s"), blocks, KEYS)
+        sent = await asyncio.to_thread(writer.tokens, blocks, TOKENS)
         marks = [sent[layer, 1, 7].tobytes()[:64] for layer in range(BIG.layers)]
-        waiting = asyncio.create_task(decode.await_grant(ticket))
-        report = await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(TOKENS, chunk=128))
-        blocks = await waiting
-        assert np.array_equal(await asyncio.to_thread(decode.tokens, blocks, TOKENS), sent)
+        proxy = await through_proxy("p-peer", source.info.control.partition("#")[0])
+        leased = await reader.call(api.LEASE, Lease(OwnerId("r"), KEYS, source=f"{proxy}#store0"))
+        assert np.array_equal(await asyncio.to_thread(reader.tokens, leased, TOKENS), sent)
+        [record] = (await source.status()).handoffs
+        report = record.report
         assert (report.bytes, report.path.value) == (KV_BYTES, policy)
         assert KV_BYTES >= 32 << 20
         assert b"tiny" in seen, "the proxies did see the control channels"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
 import subprocess
 import sys
@@ -19,7 +20,6 @@ from kvferry.errors import (
     ChecksumMismatchError,
     DeadlineExceededError,
     FingerprintMismatchError,
-    InvalidRequestError,
     KvferryError,
     LayoutMismatchError,
     MemoryUnavailableError,
@@ -28,40 +28,54 @@ from kvferry.errors import (
     ProtocolError,
     Stage,
     StaleGrantError,
-    WrongRoleError,
 )
 from kvferry.handoff import HandoffOutcome, PagesReady
-from kvferry.keys import BlockKey
-from kvferry.types import BlockId, OwnerId, Path, RequestId, Role, decode_owner, prefill_owner
+from kvferry.keys import NO_NAMESPACE, BlockKey
+from kvferry.transfer.transport import TrafficClass
+from kvferry.types import BlockId, OwnerId, Path, RequestId, Role, Verify, decode_owner, prefill_owner
 from tests.support.daemons import (
     LAYOUT,
     ROOT,
-    LocalDaemon,
+    LocalStore,
     Pair,
     Worker,
     all_free,
     directory_server,
     eventually,
-    processes,
     worker_info,
 )
 
 KEYS = [BlockKey(bytes([i]) * 16) for i in range(16)]
 
 
-@pytest.fixture
-async def pair(tmp_path: FilePath) -> AsyncIterator[Pair[LocalDaemon]]:
+@contextlib.asynccontextmanager
+async def start_pair(folder: FilePath, path: str = "auto", verify: Verify | None = None) -> AsyncIterator[Pair[LocalStore]]:
     """Both daemons in this process. Their books are checked at the end."""
-    socket = tmp_path / "directory.sock"
-    async with directory_server(socket) as directory:
-        source, target = (LocalDaemon(name, tmp_path, f"unix:{socket}", PathPolicy.AUTO, 64 << 10) for name in ("p", "d"))
-        await source.start()
-        await target.start()
+    socket = folder / "directory.sock"
+    async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
+        source, target = (LocalStore(name, folder, f"unix:{socket}", PathPolicy.parse(path), 64 << 10) for name in ("p", "d"))
+        for daemon in (source, target):
+            daemon._config = replace(daemon._config, verify=verify or daemon._config.verify)
+            await daemon.start()
+            stack.push_async_callback(daemon.close)
         yield Pair(source, target, directory)
         for daemon in (source, target):
             if daemon.node.state.generation_or_none is not None:
                 daemon.node.state.generation_or_none.store.check_invariants()
-            await daemon.close()
+
+
+@pytest.fixture
+async def pair(tmp_path: FilePath) -> AsyncIterator[Pair[LocalStore]]:
+    async with start_pair(tmp_path) as started:
+        yield started
+
+
+def count_up(*ends: int) -> asyncio.Queue[int]:
+    """Return a queue that says up to which tokens the pages are ready, step by step."""
+    written = asyncio.Queue[int]()
+    for end in ends:
+        written.put_nowait(end)
+    return written
 
 
 @pytest.mark.parametrize(("policy", "path"), [("auto", Path.SHM), ("shm", Path.SHM), ("tcp", Path.TCP)])
@@ -72,18 +86,18 @@ async def test_pages_arrive_intact_over_the_requested_path(
     tokens = 19
     target_layout = replace(LAYOUT, block_tokens=target_block_tokens)
     async with (
-        processes(tmp_path, f"--path={policy}") as pair,
+        start_pair(tmp_path, policy) as pair,
         Worker(pair.source.socket_dir, worker_info(Role.PREFILL)) as prefill,
         Worker(pair.target.socket_dir, worker_info(Role.DECODE, target_layout)) as decode,
     ):
         decode.arena.array[:] = 255
         owner = prefill_owner(RequestId("r"))
-        ticket = await pair.target.open_grant("r", tokens)
+        ticket = pair.target.open_grant("r", tokens)
         assert ticket.layout == decode.layout
-        waiting = asyncio.create_task(decode.await_grant(ticket))
+        waiting = asyncio.create_task(pair.target.await_grant(ticket))
         source = (await prefill.acquire(owner, prefill.layout.blocks_for(tokens))).blocks
         prefill.fill(source, seed=1)
-        report = await prefill.push(owner, ticket, prefill.layer_by_layer(tokens, chunk=7))
+        report = await pair.source.send(owner, ticket, count_up(7, 14, tokens))
         blocks = await waiting
         assert blocks == ticket.grant.blocks
         assert np.array_equal(decode.tokens(blocks, tokens), prefill.tokens(source, tokens))
@@ -100,11 +114,13 @@ async def test_pages_arrive_intact_over_the_requested_path(
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP])
-async def test_a_byte_that_is_corrupted_in_transit_is_never_decoded(tmp_path: FilePath, path: Path) -> None:
+async def test_a_byte_that_is_corrupted_in_transit_is_never_decoded(
+    tmp_path: FilePath, path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     tokens = 19
     owner = OwnerId("s")
     async with (
-        processes(tmp_path, f"--path={path.value}", "--verify=full") as pair,
+        start_pair(tmp_path, path.value, Verify.FULL) as pair,
         Worker(pair.source.socket_dir, worker_info(Role.PREFILL)) as prefill,
         Worker(pair.target.socket_dir, worker_info(Role.DECODE, replace(LAYOUT, block_tokens=8))) as decode,
     ):
@@ -112,31 +128,33 @@ async def test_a_byte_that_is_corrupted_in_transit_is_never_decoded(tmp_path: Fi
         prefill.fill(source, seed=1)
         sent = prefill.tokens(source, tokens)
         for request, changes in (("r1", True), ("r2", False)):
-            ticket = await pair.target.open_grant(request, tokens)
-            hold = asyncio.Event()
+            ticket = pair.target.open_grant(request, tokens)
             blocks = ticket.grant.blocks
 
             async def arrived(blocks: tuple[BlockId, ...] = blocks) -> bool:
                 return np.array_equal(decode.tokens(blocks, tokens), sent)
 
-            pushing = asyncio.create_task(prefill.push(owner, ticket, prefill.layer_by_layer(tokens, chunk=7), hold))
+            engine = pair.source.node.state.generation.engine
+            handoff = await pair.source.node.pushes.open(engine, ticket, source, 60.0, TrafficClass.HANDOFF, NO_NAMESPACE)
+            for first in range(0, tokens, 7):
+                for layer in range(LAYOUT.layers):
+                    assert handoff.ready(PagesReady(layer, 1, first, min(7, tokens - first)))
             await eventually(arrived, "arrived")
             if changes:
                 decode.pages()[1, 0, blocks[2], 2, 1, 3] += 1.0
-            hold.set()
-            assert (await pushing).bytes == sent.nbytes
+            assert (await asyncio.wrap_future(handoff.finish())).bytes == sent.nbytes
             if not changes:
-                assert await decode.await_grant(ticket) == blocks
+                assert await pair.target.await_grant(ticket) == blocks
                 break
             with pytest.raises(ChecksumMismatchError, match=f"starting at block {blocks[2]}") as caught:
-                await decode.await_grant(ticket)
+                await pair.target.await_grant(ticket)
             where = caught.value.where
             assert (where.stage, where.peer, where.path) == (Stage.HANDOFF, str(prefill.attached.address), path)
-            assert f"starting at block {blocks[2]}" in pair.target.log.read_text()
+            assert f"starting at block {blocks[2]}" in caplog.text
             assert await all_free(pair.target)
 
 
-async def test_only_the_blocks_after_a_cached_prefix_are_transferred(pair: Pair[LocalDaemon]) -> None:
+async def test_only_the_blocks_after_a_cached_prefix_are_transferred(pair: Pair[LocalStore]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -146,19 +164,19 @@ async def test_only_the_blocks_after_a_cached_prefix_are_transferred(pair: Pair[
         await decode.seal(OwnerId("earlier"), earlier, KEYS[:2])
         await decode.release(OwnerId("earlier"))
         kept = decode.tokens(earlier, 8)
-        ticket = await pair.target.open_grant("r", 13, KEYS[:3])
+        ticket = pair.target.open_grant("r", 13, KEYS[:3])
         assert (ticket.grant.blocks[:2], ticket.grant.cached_tokens) == (earlier, 8)
         assert (await pair.target.status()).pool.leased == 2
         source = (await prefill.acquire(OwnerId("s"), 4)).blocks
         prefill.fill(source, seed=2)
-        report = await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(13, chunk=5))
+        report = await pair.source.send(OwnerId("s"), ticket, count_up(5, 10, 13))
         assert report.bytes == LAYOUT.layers * 2 * 5 * LAYOUT.token_bytes
-        blocks = await decode.await_grant(ticket)
+        blocks = await pair.target.await_grant(ticket)
         assert np.array_equal(decode.tokens(blocks, 13)[:, :, 8:], prefill.tokens(source, 13)[:, :, 8:])
         assert np.array_equal(decode.tokens(blocks, 8), kept)
 
 
-async def test_cached_blocks_outlive_the_worker_but_not_a_change_of_model(pair: Pair[LocalDaemon]) -> None:
+async def test_cached_blocks_outlive_the_worker_but_not_a_change_of_model(pair: Pair[LocalStore]) -> None:
     daemon = pair.source
     async with Worker(daemon.socket_dir, worker_info()) as worker:
         blocks = (await worker.acquire(OwnerId("a"), 2)).blocks
@@ -170,11 +188,11 @@ async def test_cached_blocks_outlive_the_worker_but_not_a_change_of_model(pair: 
     other = replace(worker_info(), fingerprint=replace(worker_info().fingerprint, revision="r2"))
     async with Worker(daemon.socket_dir, other) as worker:
         assert (await worker.acquire(OwnerId("b"), 3, KEYS[:3])).cached_blocks == 0
-        ticket = await daemon.open_grant("r", 4)
+        ticket = daemon.open_grant("r", 4)
         assert ticket.fingerprint.revision == "r2"
 
 
-async def test_queued_prefill_does_not_affect_the_compute_estimate(pair: Pair[LocalDaemon]) -> None:
+async def test_queued_prefill_does_not_affect_the_compute_estimate(pair: Pair[LocalStore]) -> None:
     pace = pair.source.node.costs
     async with Worker(pair.source.socket_dir, worker_info()) as worker:
         unknown = pace.computing()
@@ -186,7 +204,7 @@ async def test_queued_prefill_does_not_affect_the_compute_estimate(pair: Pair[Lo
         assert pace.computing() == alone, "it had to wait for the other one"
 
 
-async def test_worker_death_frees_its_blocks_stops_incoming_transfers_and_updates_the_directory(pair: Pair[LocalDaemon]) -> None:
+async def test_worker_death_frees_its_blocks_stops_incoming_transfers_and_updates_the_directory(pair: Pair[LocalStore]) -> None:
     code = (
         "import asyncio, sys; from pathlib import Path; from kvferry.types import OwnerId\n"
         "from tests.support.daemons import Worker, worker_info\n"
@@ -201,7 +219,7 @@ async def test_worker_death_frees_its_blocks_stops_incoming_transfers_and_update
     process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stdout=subprocess.PIPE)
     assert process.stdout is not None
     assert await process.stdout.readline() == b"held\n"
-    await pair.target.open_grant("r", 20)
+    pair.target.open_grant("r", 20)
     status = await pair.target.status()
     assert status.pool.owned == 10
     assert {(h.owner, h.blocks, h.remaining_seconds is None) for h in status.holdings} == {("x", 5, True), ("r/decode", 5, False)}
@@ -217,32 +235,33 @@ async def test_worker_death_frees_its_blocks_stops_incoming_transfers_and_update
 
     await eventually(announced_without, "announced")
     with pytest.raises(PeerUnavailableError, match="no worker is attached"):
-        await pair.target.open_grant("r2", 4)
+        pair.target.open_grant("r2", 4)
 
 
-async def test_decode_worker_times_out_and_its_blocks_are_freed_if_no_kv_is_sent(pair: Pair[LocalDaemon]) -> None:
-    async with Worker(pair.target.socket_dir, worker_info()) as decode:
-        ticket = await pair.target.open_grant("r", 9, seconds=0.3)
+async def test_decode_worker_times_out_and_its_blocks_are_freed_if_no_kv_is_sent(pair: Pair[LocalStore]) -> None:
+    async with Worker(pair.target.socket_dir, worker_info()):
+        ticket = pair.target.open_grant("r", 9, seconds=0.3)
         with pytest.raises(DeadlineExceededError, match="deadline has passed"):
-            await decode.await_grant(ticket)
+            await pair.target.await_grant(ticket)
         assert await all_free(pair.target)
 
 
-async def test_revoking_write_permission_fails_the_handoff_on_both_sender_and_receiver(pair: Pair[LocalDaemon]) -> None:
+async def test_revoking_write_permission_fails_the_handoff_on_both_sender_and_receiver(pair: Pair[LocalStore]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
-        Worker(pair.target.socket_dir, worker_info()) as decode,
+        Worker(pair.target.socket_dir, worker_info()),
     ):
-        ticket = await pair.target.open_grant("r", 9)
-        waiting = asyncio.create_task(decode.await_grant(ticket))
+        ticket = pair.target.open_grant("r", 9)
+        waiting = asyncio.create_task(pair.target.await_grant(ticket))
         await asyncio.sleep(0.05)
-        await pair.target.revoke(ticket)
-        await pair.target.revoke(ticket)
+        store = pair.target.node.state.generation.store
+        why = CancelledByCallerError("the test says so")
+        assert [store.revoke(ticket.grant.grant, ticket.grant.epoch, why) for _ in range(2)] == [True, False]
         with pytest.raises(CancelledByCallerError, match="the test says so"):
             await waiting
         await prefill.acquire(OwnerId("s"), 3)
         with pytest.raises(StaleGrantError):
-            await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(9, 9))
+            await pair.source.send(OwnerId("s"), ticket)
         record = (await pair.source.status()).handoffs[0]
         assert record.outcome is HandoffOutcome.FAILED
         assert isinstance(record.error, StaleGrantError)
@@ -251,29 +270,29 @@ async def test_revoking_write_permission_fails_the_handoff_on_both_sender_and_re
         assert await all_free(pair.target)
 
 
-async def test_incoming_transfer_still_completes_after_a_call_waiting_for_it_is_cancelled(pair: Pair[LocalDaemon]) -> None:
+async def test_incoming_transfer_still_completes_after_a_call_waiting_for_it_is_cancelled(pair: Pair[LocalStore]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
-        Worker(pair.target.socket_dir, worker_info()) as decode,
+        Worker(pair.target.socket_dir, worker_info()),
     ):
-        ticket = await pair.target.open_grant("r", 9)
-        waiting = asyncio.create_task(decode.await_grant(ticket))
+        ticket = pair.target.open_grant("r", 9)
+        waiting = asyncio.create_task(pair.target.await_grant(ticket))
         await asyncio.sleep(0.05)
         waiting.cancel()
         await prefill.acquire(OwnerId("s"), 3)
-        await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(9, 9))
-        assert await decode.await_grant(ticket) == ticket.grant.blocks
+        await pair.source.send(OwnerId("s"), ticket)
+        assert await pair.target.await_grant(ticket) == ticket.grant.blocks
 
 
-async def test_cancelling_a_send_fails_the_receive_and_frees_the_blocks_on_both_sides(pair: Pair[LocalDaemon]) -> None:
+async def test_cancelling_a_send_fails_the_receive_and_frees_the_blocks_on_both_sides(pair: Pair[LocalStore]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
-        Worker(pair.target.socket_dir, worker_info()) as decode,
+        Worker(pair.target.socket_dir, worker_info()),
     ):
-        ticket = await pair.target.open_grant("r", 9)
-        waiting = asyncio.create_task(decode.await_grant(ticket))
+        ticket = pair.target.open_grant("r", 9)
+        waiting = asyncio.create_task(pair.target.await_grant(ticket))
         await prefill.acquire(OwnerId("s"), 3)
-        push = asyncio.create_task(prefill.push(OwnerId("s"), ticket, [PagesReady(0, 1, 0, 9)], asyncio.Event()))
+        push = asyncio.create_task(pair.source.send(OwnerId("s"), ticket, count_up(4)))
         await asyncio.sleep(0.2)
         push.cancel()
         with pytest.raises(KvferryError):
@@ -283,89 +302,59 @@ async def test_cancelling_a_send_fails_the_receive_and_frees_the_blocks_on_both_
         await eventually(lambda: all_free(pair.target), "free", 8.0)
 
 
-async def test_blocks_released_during_a_push_are_freed_only_after_it(pair: Pair[LocalDaemon]) -> None:
+async def test_blocks_released_during_a_push_are_freed_only_after_it(pair: Pair[LocalStore]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()),
     ):
-        ticket = await pair.target.open_grant("r", 9)
+        ticket = pair.target.open_grant("r", 9)
         await prefill.acquire(OwnerId("s"), 3)
-        push = asyncio.create_task(prefill.push(OwnerId("s"), ticket, [PagesReady(0, 1, 0, 9)], asyncio.Event()))
+        written = count_up(4)
+        push = asyncio.create_task(pair.source.send(OwnerId("s"), ticket, written))
         await asyncio.sleep(0.2)
         await prefill.release(OwnerId("s"))
         await eventually(lambda: all_free(pair.source), "free", 8.0)
+        written.put_nowait(9)
         with pytest.raises(CancelledByCallerError):
             await push
         record = (await pair.source.status()).handoffs[0]
         assert record.outcome is HandoffOutcome.FAILED
 
 
-@pytest.mark.parametrize("path", ["shm", "tcp"])
-async def test_handoff_fails_if_the_receiving_sidecar_is_killed_and_a_new_one_succeeds_after_its_restart(
-    path: str, tmp_path: FilePath
-) -> None:
-    async with processes(tmp_path, f"--path={path}") as pair, Worker(pair.source.socket_dir, worker_info()) as prefill:
-        async with Worker(pair.target.socket_dir, worker_info()):
-            ticket = await pair.target.open_grant("r", 9)
-            await prefill.acquire(OwnerId("s"), 3)
-            push = asyncio.create_task(prefill.push(OwnerId("s"), ticket, [PagesReady(0, 1, 0, 9)], asyncio.Event()))
-            await asyncio.sleep(0.2)
-            pair.target.kill()  # while the worker computes on and announces nothing
-            async with asyncio.timeout(8):
-                with pytest.raises(PeerUnavailableError, match="peer=d@"):
-                    await push
-        await prefill.release(OwnerId("s"))
-        await eventually(lambda: all_free(pair.source), "free", 8.0)
-        pair.target.start()
-        await pair.target.ready(pair.directory)
-        async with Worker(pair.target.socket_dir, worker_info()) as decode:
-            await prefill.acquire(OwnerId("s"), 3)
-            async with asyncio.timeout(8):
-                with pytest.raises(PeerUnavailableError):  # the old life's ticket means nothing to the new one
-                    await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(9, 9))
-                again = await pair.target.open_grant("r", 9)
-                await prefill.push(OwnerId("s"), again, prefill.layer_by_layer(9, 9))
-                assert await decode.await_grant(again) == again.grant.blocks
-
-
-async def test_push_to_another_kv_layout_or_model_is_refused_with_the_differing_fields(pair: Pair[LocalDaemon]) -> None:
+async def test_push_to_another_kv_layout_or_model_is_refused_with_the_differing_fields(pair: Pair[LocalStore]) -> None:
     async with Worker(pair.source.socket_dir, worker_info()) as prefill:
         await prefill.acquire(OwnerId("s"), 3)
         wide = replace(LAYOUT, heads=4)
         async with Worker(pair.target.socket_dir, worker_info(layout=wide)):
-            ticket = await pair.target.open_grant("r", 9)
+            ticket = pair.target.open_grant("r", 9)
             with pytest.raises(LayoutMismatchError, match="heads: 2 here, 4 there"):
-                await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(9, 9))
+                await pair.source.send(OwnerId("s"), ticket)
         other = replace(worker_info(), fingerprint=replace(worker_info().fingerprint, revision="r2"))
         await eventually(lambda: all_free(pair.target), "free")
         async with Worker(pair.target.socket_dir, other):
-            ticket = await pair.target.open_grant("r", 9)
+            ticket = pair.target.open_grant("r", 9)
             with pytest.raises(FingerprintMismatchError, match="r1 here, r2 there"):
-                await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(9, 9))
+                await pair.source.send(OwnerId("s"), ticket)
 
 
 async def test_sidecar_refuses_invalid_requests_to_attach_a_worker_or_to_transfer_kv(
-    pair: Pair[LocalDaemon], caplog: pytest.LogCaptureFixture
+    pair: Pair[LocalStore], caplog: pytest.LogCaptureFixture
 ) -> None:
     daemon = pair.target
     huge = replace(LAYOUT, block_tokens=4096)
-    with pytest.raises(MemoryUnavailableError, match=r"65536 bytes.*1572864.*--pool-bytes"):
-        async with Worker(daemon.socket_dir, worker_info(layout=huge)):
+    with pytest.raises(MemoryUnavailableError, match=r"65536 bytes.*1572864.*--store-bytes"):
+        async with Worker(daemon.socket_dir, worker_info(Role.STORE, huge)):
             pass
     async with Worker(daemon.socket_dir, worker_info(Role.PREFILL, context=100_000)) as worker:
         assert "context length: context=100000" in caplog.text
         with pytest.raises(OverloadedError, match=r"a prefill worker at 127\.0\.0\.1:1"):
             async with Worker(daemon.socket_dir, worker_info(), patience_seconds=0):
                 pass
-        with pytest.raises(WrongRoleError, match="only runs prefill"):
-            await daemon.open_grant("r", 4)
         await worker.acquire(OwnerId("x"), 1)
     await eventually(lambda: all_free(daemon), "free")
-    async with Worker(daemon.socket_dir, worker_info()) as worker:
-        with pytest.raises(InvalidRequestError, match="context is 64"):
-            await daemon.open_grant("r", 65)
-        await daemon.open_grant("r", 8)
+    async with Worker(daemon.socket_dir, worker_info()):
+        daemon.open_grant("r", 8)
         with pytest.raises(ProtocolError, match="holds blocks already"):
-            await daemon.open_grant("r", 8)
+            daemon.open_grant("r", 8)
         with pytest.raises(ProtocolError, match="holds 0 blocks"):
-            await worker.push(OwnerId("nobody"), await daemon.open_grant("r2", 8), [])
+            await daemon.send("nobody", daemon.open_grant("r2", 8))

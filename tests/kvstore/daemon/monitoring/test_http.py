@@ -11,22 +11,23 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvferry.config import DaemonConfig, PathPolicy
-from kvferry.control import Drain
+from kvferry.control import Drain, Receive
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.monitoring.http import json_response, serve_http
 from kvferry.proto.codec import api, rpc
-from kvferry.types import prefill_owner
+from kvferry.types import decode_owner
 from tests.fakes.vllm import free_port
 from tests.router.conftest import patient_router  # noqa: F401
-from tests.support.daemons import LocalDaemon, Worker, eventually, worker_info
+from tests.support.daemons import LAYOUT, LocalDaemon, LocalStore, Worker, eventually, rank_info, worker_info
+from tests.support.ranks import open_rank
 
 ROUTES = {"/health": lambda: json_response(HTTPStatus.OK, status="ok")}
 
 
 @contextlib.asynccontextmanager
-async def sidecar(name, folder):
-    daemon = LocalDaemon(name, folder, "", PathPolicy.AUTO, 64 << 10)
+async def sidecar(name, folder, kind=LocalDaemon):
+    daemon = kind(name, folder, "", PathPolicy.AUTO, 64 << 10)
     address = f"127.0.0.1:{free_port()}"
     daemon._config = replace(daemon._config, metrics_listen=address)
     await daemon.start()
@@ -65,12 +66,12 @@ async def test_sidecar_is_live_throughout_and_ready_only_with_an_engine(tmp_path
 
         assert await is_starting()
         assert await scrape(daemon, "state", state="starting") == 1
-        async with Worker(daemon.socket_dir, worker_info()):
+        async with Worker(daemon.socket_dir, rank_info()):
             assert await probe(daemon) == (200, 200, "ready")
             assert await scrape(daemon, "state", state="starting") == 0
         await eventually(is_starting, "the engine has detached", 60)
-        async with Worker(daemon.socket_dir, worker_info()) as worker:
-            await worker.acquire(prefill_owner("r"), 1)
+        async with Worker(daemon.socket_dir, rank_info()):
+            daemon.node.holds.receive(Receive("r", LAYOUT.block_tokens, (0,), 0, 90.0))
             async with contextlib.aclosing(rpc.stream(daemon.channel(), api.DRAIN, Drain(60), 90, "p")) as progress:
                 await anext(progress)
                 assert await probe(daemon) == (200, 503, "draining")
@@ -81,32 +82,37 @@ async def test_metrics_count_handoffs_failures_and_fallbacks(tmp_path, path):
     async with (
         sidecar("p", tmp_path) as source,
         sidecar("d", tmp_path) as target,
-        Worker(source.socket_dir, worker_info()) as prefill,
-        Worker(target.socket_dir, worker_info()) as decode,
+        open_rank(source.socket_dir) as prefill,
+        open_rank(target.socket_dir) as decode,
     ):
-        ticket = await target.open_grant("r", 8, seconds=90)
-        owner = prefill_owner("r")
-        spans = prefill.layer_by_layer(8, 8)
         if path == "tcp":
-            ticket = replace(ticket, endpoint=replace(ticket.endpoint, unix=str(tmp_path / "missing.sock")))
-        await prefill.acquire(owner, 2)
-        report = await prefill.push(owner, ticket, spans)
-        await decode.await_grant(ticket)
+            (target.socket_dir / "data.sock").unlink()
+        report = await prefill.hand_off(decode, 2)
         assert (report.path.value == "shm") == (path == "shm")
         labels = {"traffic": "handoff", "path": report.path.value}  # On a host with an RDMA device, that is the fallback.
         assert await scrape(source, "transfers_total", **labels, outcome="complete") == 1
-        assert await scrape(source, "transfer_bytes_total", **labels) == 2 * prefill.layout.block_bytes
+        assert await scrape(source, "transfer_bytes_total", **labels) == 2 * LAYOUT.block_bytes
         assert await scrape(source, "path_fallbacks_total", path=labels["path"]) == (path == "tcp" or bool(report.detail))
-        assert await scrape(source, "pool_blocks", pool="p", state="owned") == 2
-        assert await scrape(source, "pool_capacity_blocks") == prefill.layout.blocks
+        assert await scrape(source, "pool_capacity_blocks") == source.node.state.generation.store.layout.blocks
         assert await scrape(target, "receives_total", outcome="complete") == 1
+        target.node.holds.receive(Receive("held", 2 * LAYOUT.block_tokens, (30, 31), 0, 90.0))
+        assert await scrape(target, "pool_blocks", pool="d", state="owned") == 2
 
-        revoked = await target.open_grant("s", 8, seconds=90)
-        await target.revoke(revoked)
+
+async def test_metrics_count_a_failed_transfer_at_both_ends(tmp_path):
+    async with (
+        sidecar("p", tmp_path, LocalStore) as source,
+        sidecar("d", tmp_path, LocalStore) as target,
+        Worker(source.socket_dir, worker_info()) as writer,
+        Worker(target.socket_dir, worker_info()) as reader,
+    ):
+        await writer.acquire("s", 2)
+        revoked = target.open_grant("r", 8, seconds=90)
+        await reader.release(decode_owner("r"))
         with pytest.raises(KvferryError) as sent:
-            await prefill.push(owner, revoked, spans)
+            await source.send("s", revoked)
         with pytest.raises(KvferryError) as received:
-            await decode.await_grant(revoked)
+            await target.await_grant(revoked)
         assert await scrape(source, "transfers_total", outcome=sent.value.reason.value) == 1
         assert await scrape(target, "receives_total", outcome=received.value.reason.value) == 1
         assert await scrape(source, "transfers_in_flight") == 0

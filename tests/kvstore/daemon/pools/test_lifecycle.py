@@ -95,7 +95,7 @@ async def test_worker_is_refused_if_the_node_stops_while_it_attaches() -> None:
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     clock = ManualClock()
-    node = CachePool(address, DataEndpoint("h", "/d", "t:1"), 1 << 10, clock, new_generation, lambda bells: None)
+    node = CachePool(address, DataEndpoint("h", "/d", "t:1"), 1 << 10, clock, new_generation)
     workers = [
         WorkerInfo(Role.DECODE, "t", "m", "/m", 8, layout, Fingerprint("model", revision, "float32")) for revision in ("1", "2")
     ]

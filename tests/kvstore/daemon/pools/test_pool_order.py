@@ -117,6 +117,7 @@ def use_protocol_of_0_3(monkeypatch):
 
     monkeypatch.setattr(api, "OPEN_RANK", replace(api.OPEN_RANK, request=replace(wire, write=write_with_one_shard)))
     monkeypatch.setattr("kvferry.proto.codec.framed._Context.encode", lambda timeout: struct.pack("<dHH", timeout, 0, 0))
+    monkeypatch.setattr("kvferry.kvstore.arena._VERSION", 2)
 
 
 @pytest.mark.slow

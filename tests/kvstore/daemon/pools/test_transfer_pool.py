@@ -35,7 +35,7 @@ async def pool():
 
     address = NodeAddress("n", "0" * 16)
     endpoint = DataEndpoint("h", "/d", "t:1")
-    pool = BasePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None, on_sent=mock.Mock())
+    pool = BasePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, on_sent=mock.Mock())
     await pool.attach(WorkerInfo(Role.DECODE, "", "m", "", 64, LAYOUT, small_node.FINGERPRINT))
     sweeping = asyncio.create_task(pool.holds.sweep())
     await asyncio.sleep(0)

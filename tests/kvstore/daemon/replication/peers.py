@@ -14,7 +14,7 @@ from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication import peer_reader as neighbours
 from kvferry.kvstore.daemon.replication import progress
 from kvferry.kvstore.daemon.tiers import restorer as restoring
-from tests.support.daemons import LocalDaemon, all_free, directory_server, eventually
+from tests.support.daemons import LocalStore, all_free, directory_server, eventually
 
 
 @pytest.fixture(autouse=True)
@@ -31,10 +31,10 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.asynccontextmanager
-async def daemons(folder: FilePath, path: PathPolicy, *names: str) -> AsyncIterator[list[LocalDaemon]]:
+async def daemons(folder: FilePath, path: PathPolicy, *names: str) -> AsyncIterator[list[LocalStore]]:
     socket = folder / "directory.sock"
     async with directory_server(socket), contextlib.AsyncExitStack() as stack:
-        found = [LocalDaemon(name, folder, f"unix:{socket}", path, 64 << 10) for name in names]
+        found = [LocalStore(name, folder, f"unix:{socket}", path, 64 << 10) for name in names]
         for daemon in found:
             await daemon.start()
             stack.push_async_callback(daemon.close)

@@ -26,7 +26,7 @@ from kvferry.transfer.transport import TrafficClass
 from kvferry.types import OwnerId, Role
 from tests.kvstore.daemon.local_sidecars import store
 from tests.kvstore.daemon.replication.peers import daemons, patient  # noqa: F401 (an autouse fixture)
-from tests.support.daemons import LAYOUT, LocalDaemon, Worker, eventually, worker_info, workers_listed
+from tests.support.daemons import LAYOUT, LocalStore, Worker, eventually, worker_info, workers_listed
 
 KEYS = [BlockKey(bytes([i]) * 16) for i in range(80)]
 KEY = KEYS[3].hex()[:12]
@@ -45,12 +45,12 @@ def located(monkeypatch: pytest.MonkeyPatch) -> list[Replica]:
     return found
 
 
-async def migrate(daemon: LocalDaemon, *others: LocalDaemon, to: str, flags: Sequence[str] = ()) -> int:
+async def migrate(daemon: LocalStore, *others: LocalStore, to: str, flags: Sequence[str] = ()) -> int:
     asked = [f"--daemon={each.node.control}" for each in (daemon, *others)]
     return await asyncio.to_thread(main, ["blocks", "migrate", KEY, f"--to={to}", *asked, *flags])
 
 
-async def cached(daemon: LocalDaemon) -> int:
+async def cached(daemon: LocalStore) -> int:
     return (await daemon.status()).pool.cached
 
 
@@ -147,7 +147,7 @@ async def test_failed_copy_is_logged_in_one_line(tmp_path: FilePath, capsys: pyt
         await workers_listed(tmp_path, 4)
         for to, status, expected in (
             ("b", 2, "no reachable node other than b has it cached"),
-            ("nobody", 2, "there is no other node 'nobody': known nodes: full, idle, model, size"),
+            ("nobody", 2, "there is no other node 'nobody.store0': known nodes: a, full, full.store0, idle"),
             ("size", 1, "block_tokens"),
             ("model", 1, "revision"),
             ("full", 1, "needs 4 free blocks"),
@@ -163,7 +163,7 @@ async def test_failed_copy_is_logged_in_one_line(tmp_path: FilePath, capsys: pyt
         await full.release(OwnerId("all"))
 
 
-async def read_by_all(there: LocalDaemon, readers: Sequence[LocalDaemon]) -> None:
+async def read_by_all(there: LocalStore, readers: Sequence[LocalStore]) -> None:
     """Each comes for the first four blocks, until there is a further copy."""
     for number, reader in enumerate(readers):
         assert (await there.status()).replicas == 0

@@ -23,7 +23,7 @@ from kvferry.workers.client import AsyncClient
 from tests.kvstore.daemon.local_sidecars import store
 from tests.kvstore.daemon.replication.peers import patient  # noqa: F401 (an autouse fixture)
 from tests.kvstore.directory.holders import draw_keys
-from tests.support.daemons import LocalDaemon, Worker, all_free, directory_server, eventually, worker_info
+from tests.support.daemons import LocalStore, Worker, all_free, directory_server, eventually, worker_info
 from tests.transfer.cut_proxy import CutProxy
 
 NUM_READS = 20
@@ -34,8 +34,8 @@ NUM_BLOCKS = 4
 class Fleet:
     """Two sidecars with default checks. ``relays`` has the relay in front of each one's data port, by node name."""
 
-    source: LocalDaemon
-    reader: LocalDaemon
+    source: LocalStore
+    reader: LocalStore
     relays: dict[str, CutProxy]
     directory: EmbeddedDirectory
 
@@ -70,7 +70,7 @@ async def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
             with socket.create_server(("127.0.0.1", 0)) as unused:
                 listen = f"127.0.0.1:{unused.getsockname()[1]}"
                 relays[name] = stack.enter_context(contextlib.closing(CutProxy(listen)))
-            sidecar = LocalDaemon(name, tmp_path, f"unix:{address}", PathPolicy.TCP, 1 << 20)
+            sidecar = LocalStore(name, tmp_path, f"unix:{address}", PathPolicy.TCP, 1 << 20)
             sidecar._config = replace(
                 sidecar._config, data_listen=listen, data_advertise=relays[name].address, store_bytes=4 << 20
             )
@@ -95,7 +95,7 @@ async def read_prefix(worker: Worker, keys: list[BlockKey]) -> np.ndarray:
     return pages
 
 
-async def count_damage(sidecar: LocalDaemon) -> int:
+async def count_damage(sidecar: LocalStore) -> int:
     status = await sidecar.status()
     return sum(each.count for each in status.refusals if each.reason == Reason.CHECKSUM_MISMATCH.value)
 
@@ -164,19 +164,19 @@ async def test_flipped_bit_outside_the_kv_is_counted_and_the_read_recovers(
         assert await count_damage(getattr(fleet, relay)) == 1
 
 
-async def test_flipped_bit_fails_a_handoff_at_both_ends(fleet: Fleet) -> None:
+async def test_flipped_bit_fails_a_transfer_at_both_ends(fleet: Fleet) -> None:
     owner = OwnerId("prompt")
     num_tokens = 16
     async with (
         Worker(fleet.source.socket_dir, worker_info(Role.PREFILL)) as prefill,
-        Worker(fleet.reader.socket_dir, worker_info(Role.DECODE)) as decode,
+        Worker(fleet.reader.socket_dir, worker_info(Role.DECODE)),
     ):
         blocks = (await prefill.acquire(owner, NUM_BLOCKS)).blocks
         prefill.fill(blocks, seed=1)
         fleet.relays["reader"].transform = Flip(prefill.tokens(blocks, num_tokens)[1, 0, 9].tobytes())
-        ticket = await fleet.reader.open_grant("r", num_tokens)
+        ticket = fleet.reader.open_grant("r", num_tokens)
         with pytest.raises(ChecksumMismatchError):
-            await prefill.push(owner, ticket, prefill.layer_by_layer(num_tokens, chunk=num_tokens))
+            await fleet.source.send(owner, ticket)
         with pytest.raises(ChecksumMismatchError):
-            await decode.await_grant(ticket)
+            await fleet.reader.await_grant(ticket)
         await eventually(lambda: all_free(fleet.reader), "free")

@@ -23,7 +23,7 @@ from tests.kvstore.daemon.local_sidecars import daemons, store
 from tests.support.daemons import (
     LAYOUT,
     Control,
-    Daemon,
+    StoreDaemon,
     Worker,
     all_free,
     directory_server,
@@ -149,7 +149,7 @@ async def test_drain_that_times_out_has_moved_the_most_valuable_blocks_and_says_
     async def move_until_timeout(migration: Migration, keys: Sequence[BlockKey], *where: Any) -> None:
         steps.append(list(keys))
         if len(steps) > 3:
-            old.node.lifecycle.drain(0)
+            old.primary.lifecycle.drain(0)
             await asyncio.Event().wait()
         await move(migration, keys, *where)
 
@@ -179,21 +179,21 @@ async def test_draining_node_finishes_its_work_and_accepts_no_more(tmp_path: Fil
         Worker(prefill.socket_dir, worker_info(Role.PREFILL)) as source,
         Worker(decode.socket_dir, worker_info(Role.DECODE)) as target,
     ):
-        ticket = await decode.open_grant("r", 9)
+        ticket = decode.open_grant("r", 9)
         await source.acquire(OwnerId("before"), 1)  # else that node might leave before the hand-off begins
         draining = [asyncio.create_task(drain(daemon, 20)) for daemon in (prefill, decode)]
 
         async def listed() -> bool:
-            return [node.state for node in await directory.nodes()] == [NodeState.DRAINING] * 2
+            return [node.state for node in await directory.nodes()] == [NodeState.DRAINING] * 4
 
         await eventually(listed, "listed as draining")
         with pytest.raises(PeerUnavailableError, match="is draining"):
-            await decode.open_grant("r2", 4)
+            decode.open_grant("r2", 4)
         blocks = (await source.acquire(OwnerId("s"), 3)).blocks
         await source.release(OwnerId("before"))
         source.fill(blocks, seed=4)
-        await source.push(OwnerId("s"), ticket, source.layer_by_layer(9, 4))
-        assert await target.await_grant(ticket) == ticket.grant.blocks
+        await prefill.send("s", ticket)
+        assert await decode.await_grant(ticket) == ticket.grant.blocks
         await asyncio.sleep(2.0)  # longer than a node without work waits
         assert not any(task.done() for task in draining)
         assert np.array_equal(target.tokens(ticket.grant.blocks, 9), source.tokens(blocks, 9))
@@ -219,7 +219,7 @@ async def test_node_stops_at_the_drain_deadline_even_with_running_work(tmp_path:
 async def test_drained_process_migrates_its_blocks_deregisters_and_exits_cleanly(tmp_path: FilePath) -> None:
     socket = tmp_path / "directory.sock"
     async with directory_server(socket) as directory:
-        old, new = (Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp") for name in ("old", "new"))
+        old, new = (StoreDaemon(name, tmp_path, f"unix:{socket}", "--path=tcp") for name in ("old", "new"))
         try:
             await old.ready(directory)
             await new.ready(directory)
@@ -233,7 +233,7 @@ async def test_drained_process_migrates_its_blocks_deregisters_and_exits_cleanly
                     await over
 
                 async def lists_the_new_one() -> bool:
-                    return [node.address.node for node in await directory.nodes()] == ["new"]
+                    return {node.address.node for node in await directory.nodes()} == {"new", "new.store0"}
 
                 await eventually(lists_the_new_one, "withdrawn")
                 found = await target.acquire(OwnerId("a"), 5, KEYS[:5])

@@ -14,7 +14,7 @@ from kvferry.proto.codec import api
 from kvferry.types import OwnerId
 from tests.kvstore.daemon.replication.peers import patient  # noqa: F401 (an autouse fixture)
 from tests.kvstore.directory.holders import draw_keys
-from tests.support.daemons import LocalDaemon, Worker, directory_server, eventually, worker_info
+from tests.support.daemons import LocalStore, Worker, directory_server, eventually, worker_info
 
 KEYS = tuple(draw_keys("new", 6))
 OWNER = OwnerId("writer")
@@ -40,7 +40,7 @@ async def fleet(tmp_path, monkeypatch):
     monkeypatch.setattr(pending_writes.PendingWrites, "wait_for", note_wait)
     socket = tmp_path / "directory.sock"
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
-        daemons = [LocalDaemon(name, tmp_path, f"unix:{socket}", PathPolicy.AUTO, 256 << 10) for name in ("holder", "reader")]
+        daemons = [LocalStore(name, tmp_path, f"unix:{socket}", PathPolicy.AUTO, 256 << 10) for name in ("holder", "reader")]
         for daemon in daemons:
             await daemon.start()
             stack.push_async_callback(daemon.close)

@@ -40,8 +40,8 @@ from tests.support.daemons import (
     CALL_SECONDS,
     LAYOUT,
     Control,
-    Daemon,
-    LocalDaemon,
+    LocalStore,
+    StoreDaemon,
     Worker,
     all_free,
     directory_server,
@@ -81,7 +81,7 @@ def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return names
 
 
-def missed(here: LocalDaemon, request: str) -> list[tuple[int, int, MissReason]]:
+def missed(here: LocalStore, request: str) -> list[tuple[int, int, MissReason]]:
     """Which blocks the request did not find, and why: the first, how many, the reason."""
     (lookup,) = here.node.lookups.of(request)
     return [(part.first, part.blocks, part.missed) for part in lookup.parts if part.missed is not None]
@@ -329,7 +329,7 @@ async def have(worker: Worker, keys: Sequence[BlockKey], pages: npt.NDArray[np.f
     await worker.release(OwnerId("chat"))
 
 
-def take_apart(here: LocalDaemon, *others: Control) -> None:
+def take_apart(here: LocalStore, *others: Control) -> None:
     """As if the others were on machines of their own, from where a block is known to take 10 ms."""
     here.node.endpoint = replace(here.node.endpoint, host="of its own")
     for other in others:
@@ -388,7 +388,7 @@ def has_first_part_begun(store: Store) -> bool:
     """Return whether pages have arrived for the first grant, whose source has the fewest blocks."""
     with store._lock:  # The receiver's thread changes the grants.
         grant = next(iter(store._ledger.unadopted.values()), None)
-        return grant is not None and not store._grants.is_untouched(grant.grant, grant.epoch)
+        return grant is not None and store._grants._find(grant.grant, grant.epoch).arrivals.has_pages
 
 
 async def test_stripe_of_a_killed_peer_is_read_from_another(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -399,8 +399,8 @@ async def test_stripe_of_a_killed_peer_is_read_from_another(tmp_path: FilePath, 
     pool = 600 * layout.block_bytes
     socket = tmp_path / "directory.sock"
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
-        there = [Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=pool) for name in "ab"]
-        here = LocalDaemon("p", tmp_path, f"unix:{socket}", PathPolicy.TCP, pool)
+        there = [StoreDaemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=pool) for name in "ab"]
+        here = LocalStore("p", tmp_path, f"unix:{socket}", PathPolicy.TCP, pool)
         await here.start()
         pages = content(layout, len(keys))
         for daemon in (here, *there):

@@ -22,7 +22,7 @@ from tests.kvstore.daemon.local_sidecars import store
 from tests.kvstore.daemon.replication.peers import patient  # noqa: F401 (an autouse fixture)
 from tests.kvstore.directory.announcements import node
 from tests.kvstore.directory.holders import draw_keys
-from tests.support.daemons import LocalDaemon, Worker, directory_server, eventually, worker_info
+from tests.support.daemons import LocalStore, Worker, directory_server, eventually, worker_info
 
 PLAIN = [key for key in draw_keys("plain", 60) if not is_anchor(key)]
 ANCHOR = next(filter(is_anchor, draw_keys("anchor", 200)))
@@ -38,7 +38,7 @@ async def fleet(tmp_path, monkeypatch):
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
         workers = []
         for name in ("holder", "reader"):
-            daemon = LocalDaemon(name, tmp_path, f"unix:{socket}", PathPolicy.AUTO, 256 << 10)
+            daemon = LocalStore(name, tmp_path, f"unix:{socket}", PathPolicy.AUTO, 256 << 10)
             await daemon.start()
             stack.push_async_callback(daemon.close)
             workers.append(await stack.enter_async_context(Worker(daemon.socket_dir, worker_info(context=1024))))

@@ -1,13 +1,12 @@
 """A daemon process whose control port gets nonsense, drawn from a seed: noise, and right messages with something wrong in them.
 
 It lives on, refuses with an error that says why, counts each refusal by that, changes no byte of a block that somebody holds,
-has all blocks free in the end, and then takes a right hand-off.
+has all blocks free in the end, and then pulls a right prefix.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Iterator
 from pathlib import Path as FilePath
@@ -28,31 +27,27 @@ from kvferry.control import (
     FetchBlocks,
     FindBlocks,
     ListPrompts,
-    OpenGrant,
     PinPrompt,
     Prefetch,
-    RevokeGrant,
 )
-from kvferry.errors import Reason, Where, WrongRoleError
-from kvferry.handoff import Ticket
+from kvferry.errors import Reason, Where
 from kvferry.keys import BlockKey
 from kvferry.node import NodeInfo, Port, Refusal
 from kvferry.proto.codec import api
 from kvferry.proto.codec.errors import from_rpc_error
 from kvferry.proto.codec.rpc import Rpc
 from kvferry.stored import LocateBlocks, MapBlocks
-from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Pin, RequestId, decode_owner
+from kvferry.types import Incarnation, NodeAddress, NodeId, OwnerId, Pin, RequestId
 from tests.kvstore.daemon.local_sidecars import store
 from tests.kvstore.daemon.refusals import Scene, all_is_counted, scene
 from tests.support.daemons import all_free, eventually, worker_info
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (2, 3))]
 CALLS = 600
-TOKENS = 8
 SECONDS = 30.0
 RPCS: list[Rpc[Any, Any]] = [getattr(api, name) for name in api.__all__]
-# The daemon holds two prompts, which others may read and copy; its neighbour has stored the third.
-READ, COPIED, FETCHED = ([BlockKey(bytes([16 * prompt + i]) * 16) for i in range(4)] for prompt in range(1, 4))
+# The daemon holds two prompts, which others may read and copy; its neighbour has stored the others.
+READ, COPIED, FETCHED, LATER = ([BlockKey(bytes([16 * prompt + i]) * 16) for i in range(4)] for prompt in range(1, 5))
 LEAVING = NodeAddress(NodeId("leaving"), Incarnation("0123456789abcdef"))
 # Numbers are unsigned: 2**32 - 1 is what a peer sends that thinks of -1.
 WRONG: dict[int, list[Any]] = {
@@ -65,14 +60,11 @@ WRONG: dict[int, list[Any]] = {
 }
 
 
-def right(world: Scene, ticket: Ticket) -> dict[Rpc[Any, Any], Any]:
-    """A request to each method that would be served, but for drains; ``ticket`` is for whoever reads."""
-    unknown = RevokeGrant(GrantId(ticket.grant.grant ^ 1 << 40), Epoch(ticket.grant.epoch ^ 1), "no reason")
+def right(world: Scene) -> dict[Rpc[Any, Any], Any]:
+    """A request to each method that would be served, but for drains."""
     return {
-        api.OPEN_GRANT: OpenGrant(RequestId("opened"), TOKENS, tuple(FETCHED[:2]), SECONDS),
-        api.REVOKE_GRANT: unknown,
         api.GET_STATUS: Empty(),
-        api.LIST_POOLS: ListPools(("p", "d"), 1, world.random.random() < 0.5),
+        api.LIST_POOLS: ListPools(("p", "d", "d.store0"), 1, world.random.random() < 0.5),
         api.GET_LOOKUPS: RequestId("opened"),
         api.FIND_BLOCKS: FindBlocks(tuple(READ)),
         api.LIST_PROMPTS: ListPrompts("", 10),
@@ -81,7 +73,7 @@ def right(world: Scene, ticket: Ticket) -> dict[Rpc[Any, Any], Any]:
         api.PIN_PROMPT: PinPrompt(COPIED[-1].hex(), world.random.choice([None, *Pin])),
         api.EVICT_PROMPT: FETCHED[-1].hex(),
         api.DRAIN: Drain(world.random.choice([-1.0, math.nan, -math.inf])),
-        api.COPY_PROMPT: CopyPrompt(COPIED[-1].hex(), NodeId("p")),
+        api.COPY_PROMPT: CopyPrompt(COPIED[-1].hex(), NodeId("p.store0")),
         api.FETCH_BLOCKS: FetchBlocks(world.source.node.address, tuple(FETCHED), world.random.random() < 0.5),
         api.PREFETCH: Prefetch(tuple(FETCHED), skip_peer_fetch=True),
     }
@@ -131,66 +123,52 @@ def spoil(message: Message, field: Any, random: Random) -> None:
 
 
 async def ask(world: Scene, channel: grpc.aio.Channel, rpc: Rpc[Any, Any], data: bytes) -> None:
-    """See the call through to its end. A grant that it opens is let go of."""
+    """See the call through to its end."""
     call: Any = (channel.unary_stream if rpc.streams_out else channel.unary_unary)(rpc.path)
+    route = (("kvferry-route-bin", b"store0"),)
     try:
         async with asyncio.timeout(SECONDS):
             if rpc.streams_out:
-                async for answer in call(data):
-                    await let_go(world, rpc, answer)
+                async for _ in call(data, metadata=route):
+                    pass
             else:
-                await let_go(world, rpc, await call(data))
+                await call(data, metadata=route)
     except grpc.aio.AioRpcError as error:
         refused = from_rpc_error(error, rpc.method, Where())
         assert refused.reason is not Reason.INTERNAL, f"{rpc.method} {data[:200]!r}: {refused}"
         world.wrong(Port.CONTROL, refused.reason)
     else:
         assert rpc is not api.DRAIN
-        if rpc is api.REVOKE_GRANT:
-            world.wrong(Port.CONTROL, Reason.STALE_GRANT)  # it is told that all is well: nobody holds that grant
 
 
-async def let_go(world: Scene, rpc: Rpc[Any, Any], answer: bytes) -> None:
-    if rpc is api.OPEN_GRANT:
-        ticket = rpc.response.read(rpc.response.message.FromString(answer))
-        await world.receiver.release(decode_owner(ticket.grant.request))
-
-
-@contextlib.contextmanager
-def receiving(node, name):
-    store = node.state.generation.store
-    grant = node.holds.open_grant(OpenGrant(name, len(READ) * store.layout.block_tokens, tuple(READ), SECONDS), counts=False)
-    try:
-        yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
-    finally:
-        store.release(decode_owner(name))
+def get_address(world: Scene) -> str:
+    assert world.target.info is not None
+    return world.target.info.control.partition("#")[0]
 
 
 async def wrong_calls(world: Scene) -> None:
     random = world.random
-    channel = world.target.channel()
-    for number in range(CALLS):
-        with receiving(world.source.node, RequestId(f"reader-{number}")) as ticket:
-            requests = right(world, ticket)
-            assert requests.keys() == {rpc for rpc in RPCS if rpc.service == api.OPEN_GRANT.service}, "all are asked"
-            rpc = random.choice(list(requests))
-            message = rpc.request.write(requests[rpc])
-            data = message.SerializeToString()
-            data = data[: random.randrange(1, len(data) + 1)] if rpc is api.DRAIN else spoiled(message, random)
-            await ask(world, channel, rpc, data)
+    channel = world.target.channel(get_address(world))
+    for _ in range(CALLS):
+        requests = right(world)
+        assert requests.keys() == {rpc for rpc in RPCS if rpc.service == api.GET_STATUS.service}, "all are asked"
+        rpc = random.choice(list(requests))
+        message = rpc.request.write(requests[rpc])
+        data = message.SerializeToString()
+        data = data[: random.randrange(1, len(data) + 1)] if rpc is api.DRAIN else spoiled(message, random)
+        await ask(world, channel, rpc, data)
 
 
 async def calls_that_are_none(world: Scene) -> None:
     """Too long, and to what only the worker beside the daemon may ask, or nobody."""
-    assert world.target.info is not None
-    async with grpc.aio.insecure_channel(world.target.info.control) as unlimited:  # ours would not send it
-        call: Any = unlimited.unary_unary(api.OPEN_GRANT.path)
+    async with grpc.aio.insecure_channel(get_address(world)) as unlimited:  # ours would not send it
+        call: Any = unlimited.unary_unary(api.GET_STATUS.path)
         with pytest.raises(grpc.aio.AioRpcError):
             await call(bytes(5 << 20))
     world.wrong(Port.CONTROL, Refusal.INCOMPLETE)
-    others = [rpc.path for rpc in RPCS if rpc.service not in (api.OPEN_GRANT.service, api.DECLINE.service)]
+    others = [rpc.path for rpc in RPCS if rpc.service not in (api.GET_STATUS.service, api.DECLINE.service)]
     for path in [*others, "/kvferry.v1.DaemonService/Nothing"]:
-        call = world.target.channel().unary_unary(path)
+        call = world.target.channel(get_address(world)).unary_unary(path)
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await call(b"")
         assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
@@ -210,7 +188,6 @@ async def test_invalid_calls_do_no_harm_and_are_counted(tmp_path: FilePath, seed
         for owner, keys in (("read", READ), ("copied", COPIED)):
             await store(receiver, owner, keys, seed)
             await receiver.acquire(OwnerId(owner), len(keys), keys)
-        ticket = await target.open_grant("live", TOKENS, seconds=600)
         held = [
             block
             for holding in (await target.status()).holdings
@@ -226,22 +203,12 @@ async def test_invalid_calls_do_no_harm_and_are_counted(tmp_path: FilePath, seed
         assert target.process.poll() is None
         assert np.array_equal(receiver.pages()[:, :, held], before)
 
-        blocks = (await sender.acquire(OwnerId("live/prefill"), 2)).blocks
-        sender.fill(blocks, seed)
-        await sender.push(OwnerId("live/prefill"), ticket, sender.layer_by_layer(TOKENS, TOKENS))
-        assert await receiver.await_grant(ticket) == ticket.grant.blocks
-        assert np.array_equal(receiver.tokens(ticket.grant.blocks, TOKENS), sender.tokens(blocks, TOKENS))
-        for owner in ("read", "copied", "live/decode"):
+        content = await store(sender, "later", LATER, seed + 1)
+        assert await target.ask(api.FETCH_BLOCKS, FetchBlocks(world.source.node.address, tuple(LATER), False)) == len(LATER)
+        fetched = await receiver.acquire(OwnerId("later"), len(LATER), LATER)
+        assert np.array_equal(receiver.tokens(fetched.blocks, content.shape[2]), content)
+        for owner in ("read", "copied", "later"):
             await receiver.release(OwnerId(owner))
-        await sender.release(OwnerId("live/prefill"))
         await eventually(lambda: all_free(target), "free")
         await eventually(lambda: all_free(world.source), "free")
         assert "Traceback" not in target.log.read_text()
-
-
-async def test_sidecar_of_a_prefill_only_worker_refuses_to_reserve_blocks_for_incoming_kv(tmp_path: FilePath) -> None:
-    async with scene(tmp_path, 0) as world:
-        with pytest.raises(WrongRoleError):
-            await world.source.open_grant("r", 4)
-        (refusal,) = (await world.source.status()).refusals
-        assert (refusal.port, refusal.reason, refusal.count) == (Port.CONTROL, "wrong_role", 1)

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from kvferry.keys import BlockKey, Namespace, block_keys
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.types import OwnerId
-from tests.support.daemons import FINGERPRINT, LAYOUT, Daemon, Worker, directory_server, worker_info
+from tests.support.daemons import FINGERPRINT, LAYOUT, Daemon, StoreDaemon, Worker, directory_server, worker_info
 
 BLOCKS = 2 * RUN_BLOCKS + 3
 KEYS = block_keys(Namespace(""), FINGERPRINT, LAYOUT.block_tokens, list(range(BLOCKS * LAYOUT.block_tokens)))
@@ -21,14 +21,15 @@ W = OwnerId("r/prefill")
 
 @contextlib.asynccontextmanager
 async def daemon(folder: Path, name: str, url: str, fingerprint=FINGERPRINT, within=()) -> AsyncIterator[tuple[Daemon, Worker]]:
-    """One life of a daemon that knows of no neighbour, with a worker."""
+    """One life of a daemon that knows of no neighbour, with a worker. ``within`` selects an earlier release."""
     socket = folder / f"{name}.sock"
     async with directory_server(socket) as directory:
         pool_bytes = 2 * BLOCKS * LAYOUT.block_bytes
-        running = Daemon(name, folder, f"unix:{socket}", f"--object-url={url}", pool_bytes=pool_bytes, within=within)
+        kind = Daemon if within else StoreDaemon
+        running = kind(name, folder, f"unix:{socket}", f"--object-url={url}", pool_bytes=pool_bytes, within=within)
         try:
             await running.ready(directory)
-            async with Worker(running.socket_dir, worker_info(fingerprint=fingerprint)) as worker:
+            async with Worker(running.socket_dir, worker_info(fingerprint=fingerprint), is_released=bool(within)) as worker:
                 yield running, worker
         finally:
             await running.close()

@@ -45,7 +45,7 @@ class World:
 
         address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
         endpoint = DataEndpoint("h", "/d", "t:1")
-        self.node = CachePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None)
+        self.node = CachePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation)
         self.arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
         self.tier = ObjectTier(self.arena, Bucket(url, clock), clock, state=self.node.state, costs=self.node.costs)
 

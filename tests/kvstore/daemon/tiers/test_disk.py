@@ -129,14 +129,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
-    node = CachePool(
-        address,
-        DataEndpoint("h", "/d", "t:1"),
-        LAYOUT.pool_bytes,
-        clock,
-        new_generation,
-        lambda _: None,
-    )
+    node = CachePool(address, DataEndpoint("h", "/d", "t:1"), LAYOUT.pool_bytes, clock, new_generation)
     attendance, _ = await node.attach(WORKER)
     arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
     tier = create_tier(node, arena, DiskFolder(tmp_path / "disk"), DISK_BYTES)
@@ -146,17 +139,6 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     yield made
     gate.open.set()
     await made.stop()
-    made.attendance.bells.close()
-    assert made.attendance.bells.join(30)
-
-
-async def test_disk_tier_creates_no_files_for_a_pool_whose_blocks_the_engine_allocates(world: World, tmp_path: Path) -> None:
-    await world.stop()
-    world.node.state.is_engine_managed = True
-    world.tier = create_tier(world.node, world.arena, DiskFolder(unused := tmp_path / "unused"), DISK_BYTES)
-    world.running = asyncio.create_task(world.tier.run())
-    assert await world.tier.find_format_dirs() == ()
-    assert not list(unused.iterdir())
 
 
 async def test_restore_from_disk_caches_the_blocks_and_leaves_no_references_on_them(world: World) -> None:

@@ -18,6 +18,7 @@ import pytest
 from kvferry.cli import main
 from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import FindBlocks, ListPrompts
+from kvferry.errors import ConfigError
 from kvferry.keys import BlockKey, Namespace, block_keys
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.node import DiskUse
@@ -27,11 +28,12 @@ from kvferry.types import OwnerId
 from tests.support.daemons import (
     FINGERPRINT,
     LAYOUT,
-    Daemon,
+    StoreDaemon,
     Worker,
     all_free,
     directory_server,
     eventually,
+    open_store,
     worker_info,
 )
 
@@ -46,12 +48,14 @@ SLOT_BYTES = 4096
 
 
 @contextlib.asynccontextmanager
-async def daemon(folder: Path, disk_bytes: int = 64 * SLOT_BYTES, write: str = "through") -> AsyncIterator[tuple[Daemon, Worker]]:
+async def daemon(
+    folder: Path, disk_bytes: int = 64 * SLOT_BYTES, write: str = "through"
+) -> AsyncIterator[tuple[StoreDaemon, Worker]]:
     """One life of the daemon, which ends by kill -9, with a worker."""
     socket = folder / "directory.sock"
     async with directory_server(socket, knows_blocks=True) as directory:
         flags = (f"--disk-dir={folder / 'disk'}", f"--disk-bytes={disk_bytes}", f"--disk-write={write}")
-        running = Daemon("p", folder, f"unix:{socket}", *flags, pool_bytes=POOL_BLOCKS * LAYOUT.block_bytes)
+        running = StoreDaemon("p", folder, f"unix:{socket}", *flags, pool_bytes=POOL_BLOCKS * LAYOUT.block_bytes)
         try:
             await running.ready(directory)
             async with Worker(running.socket_dir, worker_info()) as worker:
@@ -61,16 +65,19 @@ async def daemon(folder: Path, disk_bytes: int = 64 * SLOT_BYTES, write: str = "
             await running.close()
 
 
+async def started(running: StoreDaemon) -> None:
+    async def is_ready() -> bool:
+        return "ready for an engine" in running.log.read_text()
+
+    await eventually(is_ready, "started", seconds=30.0)
+
+
 @contextlib.asynccontextmanager
-async def neighbour(folder: Path) -> AsyncIterator[tuple[Daemon, Worker]]:
+async def neighbour(folder: Path) -> AsyncIterator[tuple[StoreDaemon, Worker]]:
     """Another daemon beside a living one, without a disk, and its worker."""
-    running = Daemon("q", folder, f"unix:{folder / 'directory.sock'}", pool_bytes=POOL_BLOCKS * LAYOUT.block_bytes)
+    running = StoreDaemon("q", folder, f"unix:{folder / 'directory.sock'}", pool_bytes=POOL_BLOCKS * LAYOUT.block_bytes)
     try:
-
-        async def started() -> bool:
-            return (running.socket_dir / "control.sock").exists()
-
-        await eventually(started, "started", seconds=30.0)
+        await started(running)
         async with Worker(running.socket_dir, worker_info()) as worker:
             yield running, worker
     finally:
@@ -97,7 +104,7 @@ async def written(folder: Path, blocks: int) -> None:
     await eventually(there, "written")
 
 
-async def empty_memory(running: Daemon, worker: Worker) -> None:
+async def empty_memory(running: StoreDaemon, worker: Worker) -> None:
     """Use every block of the pool once."""
     await worker.acquire(OwnerId("greedy/prefill"), POOL_BLOCKS)
     await worker.release(OwnerId("greedy/prefill"))
@@ -143,19 +150,19 @@ async def test_blocks_evicted_from_memory_are_restored_from_disk(tmp_path: Path)
         assert np.array_equal(await restored(worker), content)
 
 
-async def found(running: Daemon, keys: Sequence[BlockKey]) -> tuple[int, int]:
+async def found(running: StoreDaemon, keys: Sequence[BlockKey]) -> tuple[int, int]:
     """How many blocks people are told of, with the disk and without."""
     with_disk = FindBlocks(tuple(keys), disk=True)
     in_memory = FindBlocks(tuple(keys))
     return await running.ask(api.FIND_BLOCKS, with_disk), await running.ask(api.FIND_BLOCKS, in_memory)
 
 
-async def listed(running: Daemon) -> list[tuple[BlockKey, int, bool]]:
+async def listed(running: StoreDaemon) -> list[tuple[BlockKey, int, bool]]:
     told: StoredPrompts = await running.ask(api.LIST_PROMPTS, ListPrompts("", 9, disk=True))
     return [(prompt.key, prompt.blocks, prompt.on_disk) for prompt in told.prompts]
 
 
-async def indexed(running: Daemon) -> None:
+async def indexed(running: StoreDaemon) -> None:
     """Wait until the daemon has read what is on its disk."""
 
     async def there() -> bool:
@@ -329,6 +336,10 @@ async def test_full_disk_loses_only_the_blocks_that_it_cannot_store(tmp_path: Pa
 
 async def test_two_daemons_cannot_share_a_disk(tmp_path: Path) -> None:
     async with daemon(tmp_path):
-        second = Daemon("q", tmp_path, f"unix:{tmp_path / 'directory.sock'}", f"--disk-dir={tmp_path / 'disk'}")
-        assert await asyncio.to_thread(second.process.wait, 20) == 2
-        assert "another sidecar is using the directory" in second.log.read_text()
+        second = StoreDaemon("q", tmp_path, f"unix:{tmp_path / 'directory.sock'}", f"--disk-dir={tmp_path / 'disk'}")
+        try:
+            await started(second)
+            with pytest.raises(ConfigError, match="another sidecar is using the directory"):
+                await open_store(second.socket_dir)
+        finally:
+            await second.close()

@@ -36,8 +36,6 @@ async def world(url: str, model: str = "m") -> AsyncIterator[World]:
         yield made
     finally:
         await made.tier.close()
-        made.attendance.bells.close()
-        assert made.attendance.bells.join(30)
 
 
 def objects(folder: Path) -> dict[str, Path]:

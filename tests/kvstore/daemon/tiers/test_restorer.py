@@ -58,7 +58,7 @@ async def test_restored_blocks_cannot_be_evicted_while_their_request_waits_for_a
     await slow.reached.wait()
     store.acquire(OwnerId("greedy"), (), 6)
     with pytest.raises(OutOfBlocksError):
-        store.extend(OwnerId("greedy"), 1)
+        store.acquire(OwnerId("another"), (), 1)
     store.release(OwnerId("greedy"))
     slow.open.set()
     assert (await asking).cached_blocks == 2

@@ -1,19 +1,17 @@
-"""Outgoing hand-offs, announced by a real doorbell, against an engine that does what the test says."""
+"""Outgoing transfers, against an engine that does what the test says."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import cast
 
 import pytest
 
 from kvferry.clock import ManualClock
-from kvferry.control import OpenGrant, PushOpen
 from kvferry.errors import (
     CancelledByCallerError,
     InternalError,
@@ -29,19 +27,17 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.transfers import outgoing as pushes_module
-from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
 from kvferry.transfer.engine import Engine
-from kvferry.transfer.native import Doorbell
 from kvferry.transfer.receive.windows import Windows
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
-from kvferry.transfer.send.doorbell import Kind
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Incarnation, NodeAddress, NodeId, OwnerId, Path, RequestId, decode_owner
 from tests.fakes.transfer_engine import FINGERPRINT, GRANT, HERE, LAYOUT, REPORT, THERE, TICKET, FakeEngine, FakeHandoff
 
 OWNER = OwnerId("s")
+ALL = GRANT.tokens
 KEYS = [BlockKey(bytes([number])) for number in range(3)]
 
 
@@ -51,25 +47,14 @@ class World:
     store: Store
     life: PoolGeneration
     pushes: OutgoingTransfers
-    bells: DoorbellReader
-    doorbell: Doorbell
-    broken: list[KvferryError]
-    number: int = 0
+    written: asyncio.Queue[int] = field(default_factory=asyncio.Queue)
 
-    def ring(self, span: PagesReady | None, push: int | None = None) -> None:
-        """Announce pages of the latest push, or of another; None is the last announcement."""
-        number = self.number if push is None else push
-        if span is None:
-            assert self.doorbell.ring(number, 0, 0, 0, 0, Kind.LAST)
-        else:
-            assert self.doorbell.ring(number, span.first_layer, span.layers, span.first_token, span.tokens, Kind.PAGES)
-
-    def carry(self, *spans: PagesReady | None, owner: OwnerId = OWNER, ticket: Ticket = TICKET) -> asyncio.Task[HandoffReport]:
-        """Open a push and announce ``spans`` of it."""
-        self.number += 1
-        for span in spans:
-            self.ring(span)
-        return asyncio.create_task(self.pushes.carry(self.life, self.bells, PushOpen(self.number, owner, ticket), 5.0))
+    def carry(self, *ends: int, owner: OwnerId = OWNER, ticket: Ticket = TICKET) -> asyncio.Task[HandoffReport]:
+        """Start a transfer whose pages are ready up to each of the tokens ``ends``. More can be put into ``written``."""
+        self.written = asyncio.Queue()
+        for end in ends:
+            self.written.put_nowait(end)
+        return asyncio.create_task(self.pushes.copy(self.life, owner, ticket, 5.0, TrafficClass.HANDOFF, self.written))
 
 
 @pytest.fixture
@@ -80,14 +65,8 @@ async def world() -> AsyncIterator[World]:
     store = Store(LAYOUT, FINGERPRINT, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, lambda _: None)
     life = PoolGeneration(cast("Regions", None), store, cast("Engine", engine), cast("Receiver", None))
     store.acquire(OWNER, (), 3)
-    broken: list[KvferryError] = []
-    bells = DoorbellReader(LAYOUT.layers, clock, broken.append)
-    bells.start()
-    assert bells.descriptors is not None
-    yield World(engine, store, life, OutgoingTransfers(HERE, clock), bells, Doorbell(*bells.descriptors), broken)
+    yield World(engine, store, life, OutgoingTransfers(HERE, clock))
     engine.handoff.fall_quiet()
-    bells.close()
-    assert bells.join(30.0)
 
 
 async def test_unrenewed_lease_expires_and_frees_its_blocks_once_reads_have_ended(world: World) -> None:
@@ -129,9 +108,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 async def test_outgoing_transfer_sends_only_the_requested_pages_and_returns_its_report(world: World) -> None:
     world.engine.handoff.room.set()
-    spans = [PagesReady(0, 1, 0, 4), PagesReady(0, 1, 2, 4), PagesReady(1, 1, 8, 100)]
-    assert await world.carry(*spans, None) == REPORT
-    assert world.engine.handoff.taken == [PagesReady(0, 1, 4, 2), PagesReady(1, 1, 8, 2)]
+    assert await world.carry(4, 8, ALL) == REPORT
+    assert world.engine.handoff.taken == [PagesReady(0, LAYOUT.layers, 4, 4), PagesReady(0, LAYOUT.layers, 8, 2)]
     assert world.engine.handoff.finished
     assert world.engine.blocks == world.store.blocks_of(OWNER)
     assert [(r.report, r.outcome) for r in world.pushes.records()] == [(REPORT, HandoffOutcome.COMPLETE)]
@@ -143,12 +121,12 @@ async def test_bytes_of_handoffs_and_peer_reads_are_counted_under_the_namespace_
     acme = Namespace("acme")
     owner = OwnerId("acme's")
     reader = OwnerId("neighbour")
-    sent: list[tuple[RequestId, Namespace, int]] = []
+    sent: list[tuple[Namespace, int]] = []
     world.pushes.sent = lambda *told: sent.append(told)
     world.engine.handoff.room.set()
     world.store.release(OWNER)
     world.store.acquire(owner, (), 3, acme)
-    await world.carry(None, owner=owner)
+    await world.carry(ALL, owner=owner)
     assert world.engine.namespace == acme
     world.store.seal(owner, world.store.blocks_of(owner), KEYS)
     world.store.release(owner)
@@ -156,29 +134,29 @@ async def test_bytes_of_handoffs_and_peer_reads_are_counted_under_the_namespace_
     world.engine.namespace = NO_NAMESPACE
     await world.pushes.copy(world.life, reader, TICKET, 60.0, TrafficClass.HANDOFF)
     assert world.engine.namespace == acme
-    assert sent == [(REPORT.request, acme, REPORT.bytes)] * 2
+    assert sent == [(acme, REPORT.bytes)] * 2
 
 
 async def test_hand_off_with_a_full_queue_is_retried_and_delays_no_other(world: World) -> None:
     full = world.engine.handoff
-    spans = [PagesReady(1, 1, 4, 6), PagesReady(0, 1, 4, 6)]
-    push = world.carry(*spans, None)
+    spans = [PagesReady(0, LAYOUT.layers, 4, 4), PagesReady(0, LAYOUT.layers, 8, 2)]
+    push = world.carry(8, ALL)
     await until(lambda: full.asked)
     assert full.taken == []
     world.engine.handoff = FakeHandoff()
     world.engine.handoff.room.set()
     world.store.acquire(OwnerId("other"), (), 3)
-    assert await world.carry(*spans, None, owner=OwnerId("other")) == REPORT
+    assert await world.carry(8, ALL, owner=OwnerId("other")) == REPORT
     assert (full.taken, full.finished) == ([], False)
     full.room.set()
     assert await push == REPORT
     assert full.taken == spans, "in the order in which they were announced"
 
 
-@pytest.mark.parametrize("how", ["cancel", "release", "worker_left", "engine", "nonsense", "doorbell"])
+@pytest.mark.parametrize("how", ["cancel", "release", "worker_left", "engine"])
 async def test_blocks_of_an_aborted_send_are_freed_only_after_the_transport_stops_reading_them(world: World, how: str) -> None:
     world.engine.handoff.room.set()
-    push = world.carry(PagesReady(0, 1, 4, 6))
+    push = world.carry(8)
     await until(lambda: world.engine.handoff.taken)
     lost = PeerUnavailableError("lost")
     match how:
@@ -191,19 +169,14 @@ async def test_blocks_of_an_aborted_send_are_freed_only_after_the_transport_stop
             world.store.worker_left(lost)
         case "engine":
             world.engine.handoff.failure = lost
-            world.ring(PagesReady(1, 1, 4, 6))
-        case "nonsense":
-            world.ring(PagesReady(1, 2, 4, 6))
-        case _:
-            assert world.bells.descriptors is not None
-            os.pwrite(world.bells.descriptors[0], b"\xff" * 8, 64)  # the head of the ring
-            os.eventfd_write(world.bells.descriptors[1], 1)
+            world.written.put_nowait(ALL)
     await until(lambda: world.engine.handoff.aborted_with)
     world.pushes.release(OWNER, world.life)
     await turns()
     assert world.store.counts().quarantined == 3
     assert world.pushes.records() == ()
     world.engine.handoff.fall_quiet()
+    world.written.put_nowait(ALL)
     with pytest.raises((KvferryError, asyncio.CancelledError)):
         await push
     await until(world.pushes.records)
@@ -223,7 +196,7 @@ async def test_handoff_that_fails_to_start_records_its_error_and_leaks_no_blocks
 ) -> None:
     world.engine.failure = failure
     with pytest.raises(raised):
-        await world.carry(None)
+        await world.carry(ALL)
     await until(world.pushes.records)
     [record] = world.pushes.records()
     assert isinstance(record.error, (PeerUnavailableError, InternalError))
@@ -234,14 +207,11 @@ async def test_handoff_that_fails_to_start_records_its_error_and_leaks_no_blocks
 
 async def test_outgoing_handoff_is_refused_if_it_has_no_blocks_or_duplicates_another(world: World) -> None:
     with pytest.raises(ProtocolError, match="holds 0 blocks"):
-        await world.carry(None, owner=OwnerId("nobody"))
+        await world.carry(ALL, owner=OwnerId("nobody"))
     push = world.carry()
     await turns()
     with pytest.raises(ProtocolError, match="already has a hand-off"):
-        await world.carry(None)
-    world.number = 0
-    with pytest.raises(ProtocolError, match="already used"):
-        await world.carry(None)
+        await world.carry(ALL)
     push.cancel()
 
 
@@ -249,7 +219,7 @@ async def test_blocks_that_a_peer_may_be_writing_are_not_handed_off(world: World
     """Their quarantine would end with the hand-off, and not when the last write has landed."""
     windows = Restless()
     monkeypatch.setattr(world.store._ledger, "windows", windows)
-    grant = world.store.open_grant(OpenGrant(RequestId("x"), 10, (), 5.0))
+    grant = world.store.open_grant(RequestId("x"), 10, (), 5.0)
     owner = decode_owner(grant.request)
     with pytest.raises(StaleGrantError, match="has not been awaited"):
         await world.carry(owner=owner)
@@ -272,40 +242,11 @@ class Restless:
         return False
 
 
-async def test_invalid_layer_range_from_a_worker_fails_its_handoff_but_not_the_next_one(world: World) -> None:
-    for span in (
-        PagesReady(2, 1, 0, 10),
-        PagesReady(0, 3, 0, 10),
-        PagesReady(0, 0, 0, 10),
-        PagesReady(2**32 - 1, 2**32 - 1, 0, 1),
-    ):
-        world.engine.handoff = FakeHandoff()
-        world.engine.handoff.room.set()
-        world.engine.handoff.fall_quiet()
-        with pytest.raises(ProtocolError, match="invalid doorbell record"):
-            await world.carry(span, None)
-        assert world.engine.handoff.taken == []
-        assert not world.engine.handoff.finished
-    world.engine.handoff = FakeHandoff()
-    world.engine.handoff.room.set()
-    assert await world.carry(PagesReady(0, 2, 0, 10), None) == REPORT
-    assert world.broken == []
-
-
-async def test_corrupt_notification_queue_of_an_engine_is_reported_once_and_later_handoffs_are_refused(world: World) -> None:
-    assert world.bells.descriptors is not None
-    os.pwrite(world.bells.descriptors[0], b"\xff" * 8, 64)
-    os.eventfd_write(world.bells.descriptors[1], 1)
-    await until(lambda: world.broken)
-    with pytest.raises(ProtocolError, match="doorbell is broken"):
-        await world.carry()
-    [error] = world.broken
-    assert isinstance(error, ProtocolError)
-
-
-async def test_outgoing_transfer_fails_at_once_if_the_peer_dies_during_the_prefill(world: World) -> None:
+async def test_outgoing_transfer_fails_at_once_if_the_peer_dies_before_its_acknowledgement(world: World) -> None:
     world.engine.handoff.fall_quiet()
-    push = world.carry()
+    world.engine.handoff.room.set()
+    world.engine.handoff.ends = False
+    push = world.carry(ALL)
     await turns()
     world.engine.handoff.result.set_exception(PeerUnavailableError("the peer died"))
     with pytest.raises(PeerUnavailableError, match="the peer died"):
@@ -316,8 +257,9 @@ async def test_outgoing_transfer_fails_at_once_if_the_peer_dies_during_the_prefi
 async def test_handoff_history_keeps_the_latest_100_entries_newest_first(world: World) -> None:
     for i in range(120):
         world.engine.handoff = FakeHandoff()
+        world.engine.handoff.room.set()
         cast("ManualClock", world.pushes.clock).advance(1)
-        await world.carry(None, ticket=replace(TICKET, grant=replace(GRANT, request=RequestId(str(i)))))
+        await world.carry(ALL, ticket=replace(TICKET, grant=replace(GRANT, request=RequestId(str(i)))))
     records = world.pushes.records()
     assert len(records) == 100
     assert [records[0].age_seconds, records[99].age_seconds] == [0.0, 99.0]
@@ -331,12 +273,14 @@ async def test_hand_offs_are_refused_at_the_limit_until_one_ends(
     other = OwnerId("other")
     world.store.acquire(other, (), 3)
     first = world.carry()
+    written = world.written
     await turns()
     with pytest.raises(OverloadedError, match="1 hand-offs"):
         await world.carry(owner=other)
-    world.engine.handoff.result.set_result(REPORT)
+    world.engine.handoff.room.set()
+    written.put_nowait(ALL)
     assert await first == REPORT
-    assert await world.carry(owner=other) == REPORT
+    assert await world.carry(ALL, owner=other) == REPORT
 
 
 async def test_a_silent_peer_holds_up_no_hand_offs_to_others(world: World) -> None:
@@ -353,7 +297,7 @@ async def test_a_silent_peer_holds_up_no_hand_offs_to_others(world: World) -> No
         waiting.append(asyncio.create_task(world.pushes.copy(world.life, reader, TICKET, 60.0, TrafficClass.HANDOFF)))
     await turns()
     other = replace(TICKET, target=HERE)
-    assert await asyncio.wait_for(world.carry(None, ticket=other), 30.0) == REPORT
+    assert await asyncio.wait_for(world.carry(ALL, ticket=other), 30.0) == REPORT
     assert not any(task.done() for task in waiting)
     answers.set()
     assert await asyncio.gather(*waiting) == [REPORT] * len(waiting)
@@ -375,7 +319,7 @@ async def test_many_silent_peers_do_not_delay_hand_offs_to_connected_ones(world:
         await asyncio.sleep(0)
     await turns()
     world.engine.linked = True
-    assert await asyncio.wait_for(world.carry(None), 30.0) == REPORT
+    assert await asyncio.wait_for(world.carry(ALL), 30.0) == REPORT
     assert not any(task.done() for task in waiting)
     answers.set()
     assert await asyncio.gather(*waiting) == [REPORT] * len(waiting)

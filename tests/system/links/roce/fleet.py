@@ -1,12 +1,9 @@
-"""Real sidecars on soft-RoCE with default settings, workers that hand off KV, and the link monitors of two routers."""
+"""Real sidecars on soft-RoCE with default settings, ranks that hand off KV, and the link monitors of two routers."""
 
 import asyncio
 import contextlib
-import itertools
 import time
 from collections import Counter
-
-import numpy as np
 
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
@@ -14,13 +11,13 @@ from kvferry.errors import KvferryError
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.links.monitor import LinkMonitor
 from kvferry.router.links.tracker import LinkTracker
-from kvferry.types import RequestId, Role, decode_owner, prefill_owner
 from tests.rdma.pair import LAYOUT
-from tests.support.daemons import Daemon, Worker, directory_server, worker_info
+from tests.support.daemons import Daemon, directory_server
+from tests.support.ranks import allow_unix_addresses, open_rank
 from tests.system.links.roce.network import Network, Port, enter
 
 _POOL_BYTES = 16 << 20
-_CONTEXT = 1024
+_MAX_BLOCKS = LAYOUT.blocks_for(1024)
 _HANDOFF_SECONDS = 20.0
 
 
@@ -44,10 +41,9 @@ class Fleet:
     def __init__(self, network):
         self.network = network
         self.sidecars = {}
-        self.workers = {}
+        self.ranks = {}
         self.monitors = []
         self.outcomes = Counter()
-        self._numbers = itertools.count()
 
     def list_incidents(self, since=0.0):
         """Return the incidents of each router."""
@@ -97,23 +93,16 @@ class Fleet:
             await tasks
 
     async def hand_off(self, sender, receiver, num_tokens):
-        request = RequestId(f"r{next(self._numbers)}")
-        prefill = self.workers[sender]
-        decode = self.workers[receiver]
+        first_target = sender * _MAX_BLOCKS  # Each sender has blocks of its own, after those that the receiver sends.
+        num_blocks = LAYOUT.blocks_for(num_tokens)
         try:
-            ticket = await self.sidecars[receiver].open_grant(request, num_tokens, seconds=_HANDOFF_SECONDS)
-            source = (await prefill.acquire(prefill_owner(request), LAYOUT.blocks_for(num_tokens))).blocks
-            report = await prefill.push(prefill_owner(request), ticket, prefill.layer_by_layer(num_tokens, num_tokens))
-            blocks = await decode.await_grant(ticket)
-            assert np.array_equal(decode.tokens(blocks, num_tokens), prefill.tokens(source, num_tokens))
+            report = await self.ranks[sender].hand_off(
+                self.ranks[receiver], num_blocks, first_target=first_target, seconds=_HANDOFF_SECONDS
+            )
             self.outcomes[report.path.value] += 1
         except KvferryError:
             self.outcomes["failed"] += 1
             await asyncio.sleep(0.2)
-        finally:
-            for worker, owner in ((prefill, prefill_owner(request)), (decode, decode_owner(request))):
-                with contextlib.suppress(KvferryError):  # A worker that is starved for long loses its attachment.
-                    await worker.release(owner)
 
 
 class _Sidecar(Daemon):
@@ -133,18 +122,18 @@ async def start_fleet(folder, num_rails=(1, 1, 1, 1), line_rate=0.0, num_routers
         network = stack.enter_context(Network(num_rails, line_rate))
         network.start(folder)
         directory = await stack.enter_async_context(directory_server(folder / "directory.sock"))
+        stack.enter_context(allow_unix_addresses())
         fleet = Fleet(network)
         for host in network.hosts:
-            listen = (f"--listen=unix:{folder}/h{host}.sock", f"--data-listen={Port(host, 0).address}:0")
+            listen = (f"--listen=unix:{folder}/h{host}.control", f"--data-listen={Port(host, 0).address}:0")
             arguments = (f"h{host}", folder, f"unix:{folder}/directory.sock", "--path=allow=rdma,tcp", *listen)
             sidecar = fleet.sidecars[host] = _Sidecar(*arguments, pool_bytes=_POOL_BYTES, within=enter(host))
             stack.push_async_callback(sidecar.close)
         for host, sidecar in fleet.sidecars.items():
             await sidecar.ready(directory)
-            worker = await stack.enter_async_context(Worker(sidecar.socket_dir, worker_info(Role.BOTH, LAYOUT, _CONTEXT)))
-            worker.arena.touch()
-            worker.fill(range(worker.layout.blocks), seed=host)
-            fleet.workers[host] = worker
+            num_blocks = (1 + len(network.hosts)) * _MAX_BLOCKS
+            fleet.ranks[host] = await stack.enter_async_context(open_rank(sidecar.socket_dir, LAYOUT, num_blocks, _POOL_BYTES))
+            fleet.ranks[host].fill(_MAX_BLOCKS)
         nodes = await directory.nodes()
         config = RouterConfig()
         for _ in range(num_routers):

@@ -1,4 +1,4 @@
-"""Hand-off calls keep gRPC's deadlines, streams and cancellation on the framed socket."""
+"""Calls with a context keep gRPC's deadlines, streams and cancellation on the framed socket."""
 
 import asyncio
 from contextlib import aclosing, asynccontextmanager, closing
@@ -6,18 +6,11 @@ from contextlib import aclosing, asynccontextmanager, closing
 import pytest
 
 from kvferry import errors
-from kvferry.control import Empty, PushOpen
-from kvferry.handoff import DataEndpoint, Grant, Ticket
-from kvferry.keys import Fingerprint
-from kvferry.layout import DType, Layout
+from kvferry.control import Acquire, Empty
 from kvferry.proto.codec import api, framed, places
 from kvferry.proto.codec.framed import FramedChannel, serve_framed
-from kvferry.types import NodeAddress
 
-LAYOUT = Layout(1, 1, 1, 1, DType.UINT8, block_tokens=4, blocks=1)
-TICKET = Ticket(
-    Grant(1, 1, "r", (0,), 4, 0), NodeAddress("d", "0"), DataEndpoint("h", "", ""), LAYOUT, Fingerprint("m", "r", "f")
-)
+ACQUIRE = Acquire("r", (), 1)
 
 
 @asynccontextmanager
@@ -41,19 +34,19 @@ async def connected(directory, endings=()):
         if ending == "stalls":
             await stall(request, call)
 
-    async with serve_framed(directory, [(api.PUSH, stall), (api.AWAIT_EVICTIONS, stream)]):
+    async with serve_framed(directory, [(api.ACQUIRE, stall), (api.AWAIT_EVICTIONS, stream)]):
         channel = await FramedChannel.connect(directory)
         with closing(channel.transport):
             yield channel, seen
 
 
-async def test_handoff_rpc_over_the_local_socket_honors_deadline_concurrency_limit_and_cancellation(tmp_path, monkeypatch):
+async def test_rpc_over_the_local_socket_honors_deadline_concurrency_limit_and_cancellation(tmp_path, monkeypatch):
     monkeypatch.setattr(places, "_MAX_PER_CALLER", 1)
     async with connected(tmp_path) as (channel, seen):
-        call = asyncio.create_task(channel.call(api.PUSH, PushOpen(1, "r", TICKET), 600, "peer"))
+        call = asyncio.create_task(channel.call(api.ACQUIRE, ACQUIRE, 600, "peer"))
         assert 500 < await seen.get() < 600
         with pytest.raises(errors.OverloadedError):
-            await channel.call(api.PUSH, PushOpen(2, "s", TICKET), 600, "peer")
+            await channel.call(api.ACQUIRE, ACQUIRE, 600, "peer")
         call.cancel()
         assert await seen.get() == "cancelled"
 
@@ -82,6 +75,6 @@ async def test_invalid_rpc_over_the_unix_socket_fails_without_closing_the_connec
     async with connected(tmp_path) as (channel, _):
         monkeypatch.setattr(framed._Context, "encode", lambda *_: framed._CONTEXT.pack(1, 1) + b"7")
         with pytest.raises(errors.ProtocolError, match="context"):
-            await channel.call(api.PUSH, PushOpen(1, "r", TICKET), 60, "peer")
+            await channel.call(api.ACQUIRE, ACQUIRE, 60, "peer")
         with pytest.raises(errors.ProtocolError, match="does not serve"):
             await channel.call(api.RELEASE, "owner", 60, "peer")

@@ -4,7 +4,7 @@ from contextlib import closing
 import pytest
 
 from kvferry import errors
-from kvferry.control import Extend, Lease
+from kvferry.control import FindBlocks, Lease
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel, serve_framed
 from kvferry.transfer.exchange.loop import ChannelLoop
@@ -67,16 +67,16 @@ async def test_one_way_call_runs_in_order_without_a_response(tmp_path):
 
 
 async def test_sidecar_channel_falls_back_to_grpc_for_methods_that_the_framed_protocol_lacks(tmp_path):
-    async def extend(request, _):
-        return (request.blocks,)
+    async def find(request, _):
+        return len(request.keys)
 
-    server = await rpc.new_server([[(api.EXTEND, extend)]])
+    server = await rpc.new_server([[(api.FIND_BLOCKS, find)]])
     target = rpc.bind(server, f"unix:{tmp_path}/control.sock")
     await server.start()
     try:
         async with serve_framed(tmp_path, [(api.LEASE, lease)]):
             channel = SidecarChannel(rpc.connect(target), await FramedChannel.connect(tmp_path), "pool")
-            calls = [(api.LEASE, Lease("a", ()), (0,)), (api.EXTEND, Extend("a", 7), (7,))]
+            calls = [(api.LEASE, Lease("a", ()), (0,)), (api.FIND_BLOCKS, FindBlocks((b"key",)), 1)]
             for method, request, response in calls:
                 assert await channel.call(method, request, 60) == response
             assert [channel.keeps_order(method) for method, _, _ in calls] == [True, False]
