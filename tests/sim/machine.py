@@ -5,6 +5,7 @@ Every access of a transfer to a pool is checked against who holds the blocks (I1
 
 from __future__ import annotations
 
+import mmap
 import os
 import secrets
 from concurrent.futures import Executor
@@ -112,6 +113,35 @@ class _Port(ClosingPort):
             raise Violation(f"{what} blocks {sorted(blocks)} of {self.process.name}, which it does not hold")
 
 
+class _Memory:
+    """Stands in for ``PoolMemory``. It has no RDMA port and no NUMA node, and the machine closes its arenas."""
+
+    growth = None
+    ports = ()
+    adapters = SimpleNamespace(explain=str)
+
+    def __init__(self, nbytes):
+        self._allocate(nbytes)
+
+    def place(self, _):
+        return False
+
+    def grow(self, nbytes):
+        return self._allocate(nbytes) if nbytes > self.arena.size else self.arena.size
+
+    def shrink(self):
+        return self._allocate(mmap.PAGESIZE)
+
+    def close(self):
+        pass
+
+    def _allocate(self, nbytes):
+        fd = linux.memfd_create("arena")
+        os.ftruncate(fd, nbytes)
+        self.arena = arenas.Arena(fd, nbytes, arenas.ArenaKind.MEMFD)
+        return nbytes
+
+
 class _CopyThread(Executor):
     """Runs its tasks in order, each a moment later."""
 
@@ -201,18 +231,9 @@ class ClusterMachine(Machine):
         ]
 
     def _allocate(self, config, nbytes, *_, **__):
-        fd = linux.memfd_create("arena")
-        os.ftruncate(fd, nbytes)
-        arena = arenas.Arena(fd, nbytes, arenas.ArenaKind.MEMFD)
-        return SimpleNamespace(
-            arena=arena,
-            open_generation=partial(self._open_generation, config, arena),
-            place=lambda _: False,
-            growth=None,
-            ports=(),
-            adapters=SimpleNamespace(explain=str),
-            close=lambda: None,
-        )
+        pool_memory = _Memory(nbytes)
+        pool_memory.open_generation = lambda *arguments: self._open_generation(config, pool_memory.arena, *arguments)
+        return pool_memory
 
     def _open_generation(self, config, arena, node, layout, fingerprint, settled):
         process = current()
