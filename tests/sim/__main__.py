@@ -50,6 +50,8 @@ def _many(options: argparse.Namespace) -> int:
     ) as bar:
         task = bar.add_task("simulating", total=len(seeds))
         broken = simulate(seeds, lambda: bar.advance(task))
+    for result in broken:  # Shrinking takes minutes.
+        print(f"seed {result.plan.seed}: {result.violations[0]}", flush=True)
     for result in broken[:3]:
         small = shrunk(result)
         print(f"VIOLATED: {small.violations[0]}\n  {replay_line(small.plan)}")
