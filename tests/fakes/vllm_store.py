@@ -66,9 +66,12 @@ def describe_rank(share, memory, fingerprint=FINGERPRINT, copier=None):
 
 
 class StoreEngine:
-    """An engine whose ``ranks`` use the sidecar at ``socket_dir``. With ``is_remote``, ranks run the indexes."""
+    """An engine whose ``ranks`` use the sidecar at ``socket_dir``. With ``is_remote``, ranks run the indexes.
 
-    def __init__(self, socket_dir, groups, ranks, *, has_events=False, is_remote=False):
+    With ``is_separate``, that sidecar is the ``store_dir`` of the engine's only rank.
+    """
+
+    def __init__(self, socket_dir, groups, ranks, *, has_events=False, is_remote=False, is_separate=False):
         self.pool = BlockPool(ranks[0].share.layout.blocks)
         self.scheduler = StoreScheduler(groups, self.pool, len(ranks), MediaHasher(), AdapterFiles(), has_events=has_events)
         self.workers = []
@@ -77,6 +80,7 @@ class StoreEngine:
         self._socket_dir = socket_dir
         self._ranks = ranks
         self._is_remote = is_remote
+        self._is_separate = is_separate
 
     async def __aenter__(self):
         loop = asyncio.get_running_loop()
@@ -86,11 +90,13 @@ class StoreEngine:
             tp_size = rank.share.layout.tp_size
             opening = OpenRank("vllm", number, number, tp_size, True, len(self._ranks) // tp_size)
             opening = replace(opening, num_store_ranks=share.num_ranks, store_rank=number - share.index)
-            pools = await request_pool(self._socket_dir, api.OPEN_RANK, opening)
+            directory = self._socket_dir
+            if not self._is_separate:
+                directory /= (await request_pool(directory, api.OPEN_RANK, opening)).store
             info = replace(
                 worker_info(Role.STORE, share.pool_layout, fingerprint=rank.fingerprint), target="engine", engine_id=engine_id
             )
-            pool = RankStore(self._socket_dir / pools.store, info, share, loop, threading.Lock(), rank.copier)
+            pool = RankStore(directory, info, share, loop, threading.Lock(), rank.copier, is_separate=self._is_separate)
             pool.use(rank.memory)
             self.workers.append(StoreWorker(pool, number, loop, self.scheduler.chains, None))
         await self.run_until(lambda: all(worker.pool.access for worker in self.workers))

@@ -6,7 +6,6 @@ import pytest
 from google.protobuf import text_format
 
 from kvferry import control
-from kvferry.common.protocol.generation import Token, TokenLogprob
 from kvferry.proto import daemon_pb2
 from kvferry.proto.codec import api
 from kvferry.proto.codec.derive import derive, register
@@ -23,7 +22,6 @@ from kvferry.types import Pin
         (api.LIST_PROMPTS.request, control.ListPrompts("", 0, tenant=None), ""),
         (api.RESERVE.request, control.Acquire("o", (), 0, retention_seconds=2), "owner: 'o' retention_seconds: 2"),
         (api.LEASE.response, (3, 1), "blocks: [3, 1]"),
-        (api.DECODE.response, Token(1, 0, (TokenLogprob(2, 0),)), "token {token_id: 1 logprob: 0 top {token_id: 2}}"),
     ],
 )
 def test_derived_codec_converts_a_value_to_its_expected_protobuf_message_and_back(wire, value, text):

@@ -26,7 +26,7 @@ _READS = {
         "stored",
         "stored_prompts",
     },
-    GrantTable: {"is_untouched", "next_deadline", "state"},
+    GrantTable: {"next_deadline", "state"},
 }
 """Methods that change nothing."""
 

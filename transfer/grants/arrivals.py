@@ -70,10 +70,6 @@ class Arrivals:
         self.num_missing = layout.layers * layout.heads * (grant.tokens - grant.cached_tokens)
 
     @property
-    def has_pages(self) -> bool:
-        return any(writer.pages.cells for writer in self._writers.values())
-
-    @property
     def is_complete(self) -> bool:
         """Whether all pages and required checksums have arrived."""
         return not self.num_missing

@@ -7,6 +7,7 @@ live all the while then takes a right hand-off.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import mmap
 import os
 import socket
@@ -55,7 +56,8 @@ def greeting(world: Scene, path: Path) -> None:
             ]
         )
         socket.send_fds(peer.sock, [data], beside)
-        peer.sock.shutdown(socket.SHUT_WR)
+        with contextlib.suppress(OSError):  # The daemon may have closed the connection already.
+            peer.sock.shutdown(socket.SHUT_WR)
         answer = peer.answer()
     if isinstance(answer, Refuse):
         world.wrong(Port.DATA, answer.error.reason)

@@ -108,6 +108,15 @@ async def test_peers_with_different_axis_orders_exchange_verified_blocks(tmp_pat
             await require_hit(reader, writer)
 
 
+async def test_sidecar_without_store_bytes_serves_as_an_engines_store_dir(tmp_path):
+    config = DaemonConfig(socket_dir=tmp_path / "s", pool_bytes=STORE_BYTES, disk_dir=tmp_path / "disk", disk_bytes=STORE_BYTES)
+    async with serve(config) as node, Engine(config.socket_dir, is_separate=True) as writer:
+        await writer.compute(PROMPT, [BLOCKS], prefill_seconds=0.4)
+        await wait_for_counts(node, len(BLOCKS))
+    async with serve(config), Engine(config.socket_dir, is_separate=True) as reader:
+        await require_hit(reader, writer)
+
+
 def use_protocol_of_0_3(monkeypatch):
     """Let this process's ranks write through a sidecar of release 0.3, whose calls have a number of shards and a route."""
     wire = api.OPEN_RANK.request

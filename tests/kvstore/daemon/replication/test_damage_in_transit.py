@@ -96,8 +96,8 @@ async def read_prefix(worker: Worker, keys: list[BlockKey]) -> np.ndarray:
 
 
 async def count_damage(sidecar: LocalStore) -> int:
-    status = await sidecar.status()
-    return sum(each.count for each in status.refusals if each.reason == Reason.CHECKSUM_MISMATCH.value)
+    refusals = (*sidecar.primary.status().refusals, *(await sidecar.status()).refusals)
+    return sum(each.count for each in refusals if each.reason == Reason.CHECKSUM_MISMATCH.value)
 
 
 async def test_flipped_bit_in_each_of_20_peer_reads_gives_a_miss_and_is_not_cached(fleet: Fleet) -> None:

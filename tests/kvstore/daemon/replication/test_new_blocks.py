@@ -35,7 +35,7 @@ async def fleet(tmp_path, monkeypatch):
         await wait_for(writes, keys)
 
     async def are_listed():
-        return len(await directory.nodes()) == 2
+        return len(await directory.nodes()) == 4
 
     monkeypatch.setattr(pending_writes.PendingWrites, "wait_for", note_wait)
     socket = tmp_path / "directory.sock"

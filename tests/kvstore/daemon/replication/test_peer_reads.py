@@ -21,6 +21,7 @@ from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.handoff.pulls import PullAnswer, StorePull
+from kvferry.kvstore.daemon.identity import find_sidecar
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication import peer_reader as neighbours
 from kvferry.kvstore.daemon.replication import progress
@@ -46,6 +47,7 @@ from tests.support.daemons import (
     all_free,
     directory_server,
     eventually,
+    wait_until_grown,
     worker_info,
 )
 
@@ -72,7 +74,7 @@ def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     names = set[str]()
 
     async def lends(lender: ReadServer, *request: Any) -> PullAnswer:
-        if lender.state.address.node in names:
+        if find_sidecar(lender.state.address.node) in names:
             await asyncio.Event().wait()
         return await lend(lender, *request)
 
@@ -388,7 +390,8 @@ def has_first_part_begun(store: Store) -> bool:
     """Return whether pages have arrived for the first grant, whose source has the fewest blocks."""
     with store._lock:  # The receiver's thread changes the grants.
         grant = next(iter(store._ledger.unadopted.values()), None)
-        return grant is not None and store._grants._find(grant.grant, grant.epoch).arrivals.has_pages
+        writers = store._grants._find(grant.grant, grant.epoch).arrivals._writers if grant else {}
+        return any(writer.pages.cells for writer in writers.values())
 
 
 async def test_stripe_of_a_killed_peer_is_read_from_another(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -407,8 +410,11 @@ async def test_stripe_of_a_killed_peer_is_read_from_another(tmp_path: FilePath, 
             stack.push_async_callback(daemon.close)
         for daemon in there:
             PLACES.append(Replica((await daemon.ready(directory)).address, len(keys) - (daemon is there[0])))
-            await have(await stack.enter_async_context(Worker(daemon.socket_dir, info)), keys, pages)
+            holder = await stack.enter_async_context(Worker(daemon.socket_dir, info))
+            await wait_until_grown(daemon, holder.layout.blocks)
+            await have(holder, keys, pages)
         worker = await stack.enter_async_context(Worker(here.socket_dir, info))
+        await wait_until_grown(here, worker.layout.blocks)
         take_apart(here, *there)
         call = Puller._request
         killed = there[0].info.control

@@ -45,6 +45,10 @@ async def fleet(tmp_path, monkeypatch):
         yield directory, *workers
 
 
+async def find_holder(directory):
+    return next(each for each in await directory.nodes() if each.address.node == "holder.store0")
+
+
 async def publish(directory, worker, keys):
     async def is_listed():
         return any(each.blocks == len(keys) for each in await directory.locate(keys))
@@ -85,7 +89,7 @@ async def test_read_does_not_ask_a_peer_that_shares_only_the_system_prompt(fleet
     directory, holder, reader = fleet
     prompt = [*PLAIN[:5], ANCHOR, *PLAIN[5:10]]
     await publish(directory, holder, prompt + PLAIN[10:15])
-    [holder_info, _] = await directory.nodes()
+    holder_info = await find_holder(directory)
     bystander = replace(holder_info, control="127.0.0.1:1", address=replace(holder_info.address, node="bystander"))
     await directory.announce(bystander, 600)
     await directory.report(InventoryReport(bystander.address, (prompt[0],), is_sparse=True))
@@ -105,7 +109,7 @@ async def test_replication_knows_which_peers_have_a_whole_prefix(fleet):
     directory, holder, reader = fleet
     await publish(directory, holder, PLAIN[:30])
     await publish(directory, reader, PLAIN[:10])
-    assert await find_whole_holders(directory, PLAIN[:20], await directory.nodes()) == {"holder"}
+    assert await find_whole_holders(directory, PLAIN[:20], await directory.nodes()) == {"holder.store0"}
 
 
 async def test_peer_finds_a_new_prefix_in_a_full_directory_and_the_holder_announces_that_it_is_full(fleet, monkeypatch):
@@ -115,7 +119,7 @@ async def test_peer_finds_a_new_prefix_in_a_full_directory_and_the_holder_announ
         await publish(directory, holder, PLAIN[first : first + 10])
 
     async def is_announced():
-        return "directory is full" in (await directory.nodes())[0].report_error
+        return "directory is full" in (await find_holder(directory)).report_error
 
     await eventually(is_announced, "announced", 60)
     assert (await reader.acquire(OwnerId("r"), 10, PLAIN[20:30])).cached_blocks == 10

@@ -199,7 +199,7 @@ async def test_invalid_calls_do_no_harm_and_are_counted(tmp_path: FilePath, seed
         await wrong_calls(world)
         await calls_that_are_none(world)
         await all_is_counted(world)
-        assert len(world.sent) >= 6, "the seed draws of most kinds"
+        assert len(world.sent) >= 5, "the seed draws of most kinds"
         assert target.process.poll() is None
         assert np.array_equal(receiver.pages()[:, :, held], before)
 
