@@ -82,7 +82,7 @@ class DataPort:
 async def _route(sock: socket.socket, nodes: Sequence[BasePool], services: Mapping[str, _Service]) -> None:
     """Peek at a connection's handshake, and pass the connection to the pool or service that it addresses.
 
-    If there is no such target, the sidecar's first pool gets the connection, rejects it and counts the refusal.
+    If there is no such target, the first pool that has been set up gets the connection, rejects it and counts the refusal.
     """
     with contextlib.ExitStack() as stack:
         stack.enter_context(sock)
@@ -106,7 +106,8 @@ async def _route(sock: socket.socket, nodes: Sequence[BasePool], services: Mappi
         if hello and hello.target in services:
             services[hello.target](sock, partial(nodes[0].refusals.add, Port.DATA))
         else:
-            _deliver(sock, next((node for node in nodes if hello and hello.target == node.address.node), nodes[0]))
+            fallback = next((node for node in nodes if node.state.generation_or_none is not None), nodes[0])
+            _deliver(sock, next((node for node in nodes if hello and hello.target == node.address.node), fallback))
         stack.pop_all()
 
 

@@ -18,7 +18,7 @@ from kvferry.node import Port, Refusal
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import Path, Role
-from tests.support.daemons import LocalStore, StoreDaemon, Worker, directory_server, worker_info
+from tests.support.daemons import LocalDaemon, LocalStore, StoreDaemon, Worker, directory_server, rank_info, worker_info
 from tests.transfer.hand_made import Writer
 from tests.transfer.transports.target_rig import address
 
@@ -27,7 +27,7 @@ from tests.transfer.transports.target_rig import address
 class Scene:
     """``sent``: what was sent wrongly, by port and the reason for which it has to be refused."""
 
-    target: StoreDaemon | LocalStore
+    target: StoreDaemon | LocalDaemon
     source: LocalStore
     sender: Worker
     receiver: Worker
@@ -45,22 +45,24 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene(folder: FilePath, seed: int, *, is_local: bool = False) -> AsyncIterator[Scene]:
-    """The target is a process of its own, unless it ``is_local``."""
+async def scene(folder: FilePath, seed: int, *, has_rank: bool = False) -> AsyncIterator[Scene]:
+    """The target is a process with a store or, if it ``has_rank``, a transfer pool in this process."""
     listing = folder / "directory.sock"
     async with directory_server(listing) as directory, AsyncExitStack() as stack:
         source = LocalStore("p", folder, f"unix:{listing}", PathPolicy.AUTO, 64 << 10)
         await source.start()
         stack.push_async_callback(source.close)
-        if is_local:
-            target = LocalStore("d", folder, f"unix:{listing}", PathPolicy.AUTO, 64 << 10)
+        if has_rank:
+            target = LocalDaemon("d", folder, f"unix:{listing}", PathPolicy.AUTO, 64 << 10)
             await target.start()
             stack.push_async_callback(target.close)
         else:
             target = StoreDaemon("d", folder, f"unix:{listing}")
             stack.push_async_callback(target.close)
             await target.ready(directory)
-        receiver = await stack.enter_async_context(Worker(target.socket_dir, worker_info()))
+        receiver = await stack.enter_async_context(
+            Worker(target.socket_dir, rank_info(num_blocks=42) if has_rank else worker_info())
+        )
         sender = await stack.enter_async_context(Worker(source.socket_dir, worker_info(Role.PREFILL)))
         yield Scene(target, source, sender, receiver, directory, Random(seed))
 
@@ -70,7 +72,7 @@ async def all_is_counted(world: Scene) -> None:
     seen = Counter[tuple[Port, str]]()
     for _ in range(100):
         seen.clear()
-        for control in (world.target.info.control, world.target.info.control.partition("#")[0]):
+        for control in {world.target.info.control, world.target.info.control.partition("#")[0]}:
             status = await rpc.call(world.target.channel(control), api.GET_STATUS, Empty(), 30, "d")
             seen.update({(each.port, each.reason): each.count for each in status.refusals})
         if seen == world.sent:

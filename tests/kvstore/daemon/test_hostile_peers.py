@@ -7,7 +7,6 @@ live all the while then takes a right hand-off.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import mmap
 import os
 import socket
@@ -18,14 +17,16 @@ from pathlib import Path as FilePath
 import numpy as np
 import pytest
 
+from kvferry.control import Receive
 from kvferry.errors import Reason
-from kvferry.handoff import Grant
+from kvferry.handoff import Grant, Ticket
 from kvferry.native.status import Status
 from kvferry.node import Port, Refusal
 from kvferry.transfer.plan import extents
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Refuse, encode
-from kvferry.types import Epoch, GrantId, OwnerId, Path
+from kvferry.types import BlockId, Epoch, GrantId, OwnerId, Path, RequestId
 from tests.kvstore.daemon.refusals import Scene, all_is_counted, scene
+from tests.support.daemons import FINGERPRINT
 from tests.transfer.hand_made import WHOLE
 from tests.transfer.native.native_rig import NOTE, WRITE, command, with_digest
 
@@ -56,8 +57,7 @@ def greeting(world: Scene, path: Path) -> None:
             ]
         )
         socket.send_fds(peer.sock, [data], beside)
-        with contextlib.suppress(OSError):  # The daemon may have closed the connection already.
-            peer.sock.shutdown(socket.SHUT_WR)
+        peer.sock.shutdown(socket.SHUT_WR)
         answer = peer.answer()
     if isinstance(answer, Refuse):
         world.wrong(Port.DATA, answer.error.reason)
@@ -144,13 +144,14 @@ def scribbled_ring(world: Scene) -> None:
 async def test_invalid_peer_data_changes_nothing_and_is_counted(
     tmp_path: FilePath, seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with scene(tmp_path, seed, is_local=True) as world:
+    async with scene(tmp_path, seed, has_rank=True) as world:
         target = world.target
         receiver = world.receiver
         sender = world.sender
         receiver.arena.array[:] = np.frombuffer(world.random.randbytes(len(receiver.arena.array)), np.uint8)
-        await receiver.acquire(OwnerId("neighbour/prefill"), 5)
-        ticket = target.open_grant("live", TOKENS, seconds=60)
+        node = target.node
+        grant = node.holds.receive(Receive(RequestId("live"), TOKENS, (BlockId(5), BlockId(6)), 0, 60.0))
+        ticket = Ticket(grant, node.address, node.endpoint, receiver.layout, FINGERPRINT)
         before = receiver.arena.array.copy()
 
         def all_of_it() -> None:
@@ -170,6 +171,6 @@ async def test_invalid_peer_data_changes_nothing_and_is_counted(
         blocks = (await sender.acquire(OwnerId("live/prefill"), 2)).blocks
         sender.fill(blocks, seed)
         await world.source.send("live/prefill", ticket)
-        assert await target.await_grant(ticket) == ticket.grant.blocks
+        assert await node.incoming.await_grant(grant.grant, grant.epoch) == ticket.grant.blocks
         assert np.array_equal(receiver.tokens(ticket.grant.blocks, TOKENS), sender.tokens(blocks, TOKENS))
         assert "Traceback" not in caplog.text
