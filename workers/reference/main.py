@@ -91,7 +91,7 @@ async def serve(config: WorkerConfig, model: Model, model_dir: Path) -> AsyncIte
         listener = stack.enter_context(_listen(config.listen))
         url = f"{'https' if credentials else 'http'}://{_choose_address(config, listener)}"
 
-        store = PrefixStore(model.spec, config.block_tokens, config.socket_dir)
+        store = PrefixStore(model, config.block_tokens, config.socket_dir)
         stack.push_async_callback(store.shut_down)
         num_blocks = await _size_cache(store)
         context = min(model.context, config.context or model.context, num_blocks * PAGE_TOKENS)

@@ -25,11 +25,10 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.attachment import Attachment, request_pool
-from kvferry.workers.client import KVSpec
 from kvferry.workers.client.sidecar.jobs import Job, Jobs
 from kvferry.workers.client.sidecar.session import Context, PoolSession
 from kvferry.workers.client.store.blocks import confirm_read
-from kvferry.workers.reference.model import PAGE_TOKENS
+from kvferry.workers.reference.model import PAGE_TOKENS, Model
 from kvferry.workers.reference.scheduler import Sequence
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import run_blocking
@@ -49,9 +48,10 @@ class PrefixStore(PoolSession):
 
     _wants_framed = True
 
-    def __init__(self, spec: KVSpec, block_tokens: int, socket_dir: Path) -> None:
+    def __init__(self, model: Model, block_tokens: int, socket_dir: Path) -> None:
+        spec = model.spec
         layout = replace(spec.layout, block_tokens=block_tokens)
-        worker = WorkerInfo(Role.STORE, f"unix:{socket_dir}", spec.fingerprint.model, "", 0, layout, spec.fingerprint)
+        worker = WorkerInfo(Role.STORE, f"unix:{socket_dir}", model.name, "", 0, layout, spec.fingerprint)
         super().__init__(Context(Jobs(FOREVER_SECONDS), socket_dir, 0, partial(asyncio.sleep, 0)), worker)
         self._block_tokens = block_tokens
 
