@@ -9,34 +9,35 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass
 from random import Random
 from statistics import median, median_low
+from typing import Any
 
+import aiohttp
+import msgspec
 from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from kvferry.bench.load import Response
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.validation import require_at_least, require_values
-from kvferry.clock import SystemClock
-from kvferry.common.metrics import Metrics
-from kvferry.common.protocol.generation import SamplingParams
-from kvferry.errors import InternalError
+from kvferry.common.protocol.generation import ORDER_FIELD, Health, Order
+from kvferry.errors import InternalError, PeerUnavailableError
 from kvferry.keys import Namespace, block_keys
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication.holders import find_whole_holders
 from kvferry.kvstore.directory import Directory
 from kvferry.launch.runner import RunningCluster, with_cluster
-from kvferry.proto.codec.channels import Channels
-from kvferry.router.backends.reference.backend import ReferenceBackend
-from kvferry.router.backends.reference.jobs import Job
-from kvferry.router.cluster import Cluster
-from kvferry.router.fleet.instances import Instance, Pair
-from kvferry.security import PeerRole
+from kvferry.node import WorkerInfo
+from kvferry.security import PeerRole, get_credentials
 from kvferry.security.members import use_local_credentials
+from kvferry.types import RequestId, Role
+from kvferry.workers.session.tasks import gather_or_cancel
 
 _OUTPUT_TOKENS = 16
 _NEW_TOKENS = 16
@@ -68,6 +69,17 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
+class _Pair:
+    """Two workers. ``source`` is the prefill worker's address for hand-offs, and ``store`` describes its sidecar's store."""
+
+    model: str
+    prefill_url: str
+    decode_url: str
+    source: str
+    store: WorkerInfo
+
+
+@dataclass(frozen=True, slots=True)
 class _Turn:
     tokens: tuple[int, ...]
     cached: int
@@ -86,12 +98,12 @@ def run(config: BenchReuseConfig) -> int:
     console = Console(stderr=True)
 
     async def measure(running: RunningCluster) -> int:
-        async with _open_backend(running.directory) as (directory, backend):
-            first, other = await _wait_for_pairs(directory)
+        async with _connect(running.directory) as (directory, session):
+            first, other, *_ = await _find_pairs(directory, session)
             rows = []
             for tokens in config.tokens:
                 with console.status(f"measuring with a first turn of {tokens} tokens"):
-                    rows.append(await _measure_row(backend, directory, first, other, tokens, config.rounds))
+                    rows.append(await _measure_row(session, directory, first, other, tokens, config.rounds))
         if config.json:
             print(json.dumps({"rows": [{**asdict(row), "faster": row.faster} for row in rows]}))
         else:
@@ -102,37 +114,39 @@ def run(config: BenchReuseConfig) -> int:
 
 
 @asynccontextmanager
-async def _open_backend(target: str) -> AsyncIterator[tuple[Directory, ReferenceBackend]]:
-    """Open an in-process backend. Unlike the HTTP API, it lets the benchmark choose the workers for a request."""
+async def _connect(target: str) -> AsyncIterator[tuple[Directory, aiohttp.ClientSession]]:
+    """Act as a router. Unlike the real one's API, that lets the benchmark choose the workers for a request."""
     use_local_credentials(PeerRole.ROUTER)
-    directory = GrpcDirectory(target, _TIMEOUT_SECONDS)
-    clock = SystemClock()
-    metrics = Metrics()
-    channels = Channels(clock, _TIMEOUT_SECONDS)
-    cluster = Cluster(directory, channels, clock, metrics)
-    backend = ReferenceBackend(cluster)
-    try:
-        yield directory, backend
-    finally:
-        await cluster.close()
-        await directory.close()
+    credentials = get_credentials()
+    connector = aiohttp.TCPConnector(ssl=credentials.get().client if credentials else True)
+    async with AsyncExitStack() as stack:
+        session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(_TIMEOUT_SECONDS))
+        await stack.enter_async_context(session)
+        directory = GrpcDirectory(target, _TIMEOUT_SECONDS)
+        stack.push_async_callback(directory.close)
+        try:
+            yield directory, session
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise PeerUnavailableError("a worker or its sidecar did not respond", why=repr(error)) from error
 
 
-async def _wait_for_pairs(directory: Directory) -> tuple[Pair, Pair]:
-    """Wait for the workers to load the model, then return two pairs with different prefill workers and one decode worker."""
-    async with asyncio.timeout(_TIMEOUT_SECONDS):
-        while True:
-            nodes = await directory.nodes()
-            members = [Instance.from_announcement(node) for node in nodes if node.worker is not None]
-            prefill = [member for member in members if not member.worker.role.decodes]
-            decode = [member for member in members if member.worker.role.decodes]
-            if decode and len(prefill) > 1:
-                return Pair(prefill[0], decode[0]), Pair(prefill[1], decode[0])
-            await asyncio.sleep(_POLL_SECONDS)
+async def _find_pairs(directory: Directory, session: aiohttp.ClientSession) -> list[_Pair]:
+    """Pair each prefill worker of a ready cluster with the same decode worker."""
+    nodes = await directory.nodes()
+    engines = {node.address.node: node.engine for node in nodes if node.engine}
+    stores = {node.sidecar: node.worker for node in nodes if node.worker and node.worker.role is Role.STORE}
+    decode = next(each for each in engines.values() if each.worker.role.decodes)
+    pairs = []
+    for name, engine in engines.items():
+        if engine.worker.role.prefills:
+            async with session.get(f"{engine.url}/health", raise_for_status=True) as response:
+                health = msgspec.json.decode(await response.read(), type=Health)
+            pairs.append(_Pair(engine.worker.model, engine.url, decode.url, health.source, stores[name]))
+    return pairs
 
 
 async def _measure_row(
-    backend: ReferenceBackend, directory: Directory, first: Pair, other: Pair, tokens: int, rounds: int
+    session: aiohttp.ClientSession, directory: Directory, first: _Pair, other: _Pair, tokens: int, rounds: int
 ) -> Row:
     read: list[_Turn] = []
     computed: list[_Turn] = []
@@ -141,13 +155,13 @@ async def _measure_row(
         rng = Random(f"{tokens} {number}")
         chat = Namespace(f"chat-{tokens}-{number}")
         first_prompt = tuple(rng.randrange(_VOCAB_SIZE) for _ in range(tokens))
-        first_turn = await _generate(backend, first, chat, first_prompt, _OUTPUT_TOKENS)
+        first_turn = await _generate(session, first, chat, first_prompt, _OUTPUT_TOKENS)
         prompt = (*first_prompt, *first_turn.tokens, *(rng.randrange(_VOCAB_SIZE) for _ in range(_NEW_TOKENS)))
         await _wait_for_placement(directory, first, chat, first_prompt)
         turns = [(read, chat), (computed, Namespace(f"{chat}-alone"))]
         outputs = []
         for samples, namespace in turns if number % 2 else reversed(turns):
-            turn = await _generate(backend, other, namespace, prompt, 2)
+            turn = await _generate(session, other, namespace, prompt, 2)
             outputs.append(turn.tokens)
             if number:  # Round 0 only warms up connections and caches.
                 samples.append(turn)
@@ -161,21 +175,35 @@ async def _measure_row(
 
 
 async def _generate(
-    backend: ReferenceBackend, pair: Pair, namespace: Namespace, prompt: tuple[int, ...], max_tokens: int
+    session: aiohttp.ClientSession, pair: _Pair, namespace: Namespace, prompt: tuple[int, ...], max_tokens: int
 ) -> _Turn:
-    now = backend.clock.now()
-    sampling = SamplingParams(max_tokens=max_tokens, ignore_eos=True)
-    job = Job(f"reuse-{namespace}-{len(prompt)}", pair.model, namespace, prompt, sampling, (), True, now, now + _TIMEOUT_SECONDS)
-    request = backend.create_run(job, only=pair)
-    async with aclosing(request.pieces()) as pieces:
-        tokens = [piece.token.token_id async for piece in pieces]
-    return _Turn(tuple(tokens), request.stats.cached_tokens or 0, request.progress.ttft_seconds or 0.0)
+    name = RequestId(f"reuse-{namespace}-{len(prompt)}")
+    body: dict[str, Any] = {"model": pair.model, "prompt": prompt, "cache_salt": namespace, "max_tokens": max_tokens}
+    body |= {"temperature": 0, "ignore_eos": True, "return_token_ids": True}
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
+    started = time.monotonic()
+
+    async def send(url: str, order: Order) -> Response:
+        """Return the response as one chunk, with the time of its headers. A decode worker sends those with its first token."""
+        async with session.post(f"{url}/v1/completions", json={**body, ORDER_FIELD: msgspec.to_builtins(order)}) as answer:
+            seconds = time.monotonic() - started
+            response = Response(url, answer.status, started, [(seconds, await answer.read())])
+        response.require(order.is_prefill or '"total_tokens"' in response.text)
+        return response
+
+    prefilling = send(pair.prefill_url, Order(name, 0, 0, name, is_prefill=True))
+    decoding = send(pair.decode_url, Order(name, 0, 0, name, source=pair.source))
+    response = (await gather_or_cancel([prefilling, decoding]))[1]
+    *events, (ttft, last) = response.parse_events()
+    tokens = []
+    for _, event in events:
+        tokens += event["choices"][0]["token_ids"]
+    return _Turn(tuple(tokens), last["usage"]["prompt_tokens_details"]["cached_tokens"], ttft)
 
 
-async def _wait_for_placement(directory: Directory, pair: Pair, namespace: Namespace, tokens: Sequence[int]) -> None:
+async def _wait_for_placement(directory: Directory, pair: _Pair, namespace: Namespace, tokens: Sequence[int]) -> None:
     """Wait until the directory lists a node that stores every block of ``tokens``."""
-    worker = pair.prefill.worker
-    keys = block_keys(namespace, worker.fingerprint, worker.layout.block_tokens, tokens)
+    keys = block_keys(namespace, pair.store.fingerprint, pair.store.layout.block_tokens, tokens)
     listing = await directory.nodes()
     async with asyncio.timeout(_PLACEMENT_TIMEOUT_SECONDS):
         while not await find_whole_holders(directory, keys, listing):  # noqa: ASYNC110 - remote state

@@ -23,6 +23,7 @@ from kvferry.security import PeerRole
 from kvferry.security.authority import Authority
 from tests.benchmarks.security import engine
 from tests.benchmarks.security.config import BenchSecurityConfig
+from tests.fakes.mock_engine import write_model
 
 _HOST = "127.0.0.1"
 _START_SECONDS = 120.0
@@ -32,7 +33,7 @@ _SPARE_TOKENS = 64
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Seconds from sending a request until its first token, and until its second, which needs the whole hand-off."""
+    """Seconds from sending a request until its first token, which needs the whole hand-off, and until its second."""
 
     first_token: float
     second_token: float
@@ -45,9 +46,10 @@ async def start(config: BenchSecurityConfig, *, is_secure: bool) -> AsyncIterato
         port = free_port(_HOST, 0)
         context = config.tokens + _SPARE_TOKENS
         key = secrets.token_hex(16)
-        engine.write_tokenizer(run_dir)
         options = UpConfig(path=PathPolicy.parse(config.path), context=context, pool_bytes=2 * context * engine.TOKEN_BYTES)
-        specs = processes(options, run_dir, run_dir, port)
+        # No prompt fills such a block, so the workers copy nothing to or from their stores.
+        options = replace(options, prefill_block_tokens=context, decode_block_tokens=context)
+        specs = processes(options, run_dir, write_model(run_dir / engine.MODEL), port)
         trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if is_secure:
             trust.load_verify_locations(cadata=_write_credentials(run_dir, key))

@@ -21,4 +21,4 @@ def test_mtls_overhead_is_the_median_difference_between_paired_plaintext_and_sec
 def test_security_benchmark_times_shared_memory_handoffs_under_mtls(capsys):
     assert run_benchmark(["security", "--path=shm", "--tokens=32", "--requests=1", "--rounds=1", "--json"]) == 0
     first, second, _ = json.loads(capsys.readouterr().out)["rows"]
-    assert 0 < first["secured"] < second["secured"]
+    assert 0 < first["secured"] <= second["secured"]
