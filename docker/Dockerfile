@@ -121,5 +121,5 @@ FROM python AS worker
 COPY --from=build-worker /opt/kvferry /opt/kvferry
 USER 10001
 EXPOSE 7300
-HEALTHCHECK --interval=5s --timeout=10s --start-period=120s CMD ["python", "/usr/local/lib/kvferry/healthcheck.py", "127.0.0.1:7300"]
+HEALTHCHECK --interval=5s --timeout=10s --start-period=120s CMD ["python", "/usr/local/lib/kvferry/healthcheck.py", "tls://127.0.0.1:7300"]
 ENTRYPOINT ["kvferry", "worker", "--listen", "[::]:7300"]

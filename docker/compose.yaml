@@ -97,7 +97,6 @@ services:
       - router:/mtls:ro
       - server:/tls:ro
       - keys:/keys:ro
-      - models:/var/lib/kvferry/models:ro # the router loads the tokenizer from the workers' model directory
     depends_on:
       redis: {condition: service_healthy}
     healthcheck: # check readiness, so that `up --wait` returns only once requests can be served

@@ -1,7 +1,8 @@
-"""Container health check. Takes a URL or a gRPC HOST:PORT, and exits with 0 if the service is healthy or 1 if not.
+"""Container health check. Takes a URL, a gRPC HOST:PORT or tls://HOST:PORT, and exits with 0 if that is healthy or 1 if not.
 
-It follows the service's own KVFERRY_HTTP_CERT_FILE and KVFERRY_MTLS_DIR. Without the latter, a gRPC port's certificates exist
-only in the service's memory, so the check requires only that the port accepts a connection.
+It follows the service's own KVFERRY_HTTP_CERT_FILE and KVFERRY_MTLS_DIR. Without the latter, a port's certificates exist only in
+the service's memory, so the check requires only that the port accepts a connection. The worker serves only routers, so the check
+of its tls:// address ends with the handshake.
 """
 
 import os
@@ -17,14 +18,18 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 TIMEOUT_SECONDS = 2.0
 
 
-def check_http(url: str) -> None:
-    if os.environ.get("KVFERRY_HTTP_CERT_FILE"):
-        url = url.replace("http://", "https://", 1)
-    # The service runs in this container and gets no credentials, so ignore any proxy and accept any certificate.
+def create_context() -> ssl.SSLContext:
+    """Accept any certificate, because the service runs in this container and gets no credentials."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    return context
+
+
+def check_http(url: str) -> None:
+    if os.environ.get("KVFERRY_HTTP_CERT_FILE"):
+        url = url.replace("http://", "https://", 1)
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=create_context()))
     with opener.open(url, timeout=TIMEOUT_SECONDS):
         pass  # open() raises on an error status
 
@@ -46,14 +51,22 @@ def check_grpc(target: str) -> None:
         raise ConnectionError(f"{target} is not serving")
 
 
+def check_port(address: str) -> None:
+    host, _, port = address.rpartition(":")
+    with socket.create_connection((host.strip("[]"), int(port)), TIMEOUT_SECONDS) as connection:
+        if os.environ.get("KVFERRY_MTLS_DIR"):
+            create_context().wrap_socket(connection).close()
+
+
 def check(target: str) -> None:
     if target.startswith(("http://", "https://")):
         check_http(target)
+    elif target.startswith("tls://"):
+        check_port(target.removeprefix("tls://"))
     elif target.startswith("unix:") or os.environ.get("KVFERRY_MTLS_DIR"):
         check_grpc(target)
     else:
-        host, _, port = target.rpartition(":")
-        socket.create_connection((host.strip("[]"), int(port)), TIMEOUT_SECONDS).close()
+        check_port(target)
 
 
 def main() -> int:

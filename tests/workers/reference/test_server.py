@@ -2,7 +2,10 @@
 
 import asyncio
 import json
+import os
+import socket
 import ssl
+import sys
 from pathlib import Path
 
 import httpx
@@ -16,6 +19,7 @@ from kvferry.types import Role
 from kvferry.workers.reference import main
 from tests.support.certificates import Pki
 from tests.support.credentials import restoring_credentials
+from tests.support.daemons import ROOT
 from tests.workers.reference.rig import Node, build_order, running, wait_for
 
 CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 4, "stream": True}
@@ -93,6 +97,20 @@ async def test_health_reports_the_load_during_a_step_and_shutdown_abandons_that_
         await node.stop_worker()
         assert all(isinstance(each, httpx.TransportError) for each in await requests)
         await wait_for(lambda: node.is_idle and not node.model.paused.is_set(), "the step has ended")
+
+
+@pytest.mark.extended
+async def test_health_check_of_the_image_passes_only_while_the_worker_serves(tmp_path):
+    async def check(url):
+        command = sys.executable, ROOT / "docker/healthcheck.py", url.replace("https", "tls")
+        process = await asyncio.create_subprocess_exec(*command, env=os.environ | {"KVFERRY_MTLS_DIR": "unread"})
+        return await process.wait()
+
+    node = Node("x", Role.BOTH)
+    async with running(tmp_path, node):
+        assert await check(node.url) == 0
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        assert await check(f"https://127.0.0.1:{frozen.getsockname()[1]}") == 1
 
 
 def test_worker_does_not_announce_a_wildcard_address():
