@@ -127,10 +127,10 @@ class Node:
         return not (scheduler.usage or scheduler.waiting or scheduler.running)
 
     async def has_idle_store(self):
-        control = f"{self.sidecar.describe().control}#store0"
         channels = Channels(SystemClock(), 60)
         try:
-            status = await rpc.call(channels.to(control), api.GET_STATUS, Empty(), 30, self.name)
+            channel = channels.to(f"{self.sidecar.describe().control}#store0")
+            status = await rpc.call(channel, api.GET_STATUS, Empty(), 30, self.name)
         finally:
             await channels.close()
         return status.pool.free == status.pool.total > 0
