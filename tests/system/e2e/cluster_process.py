@@ -8,6 +8,7 @@ import os
 import re
 import select
 import signal
+import ssl
 import subprocess
 import sys
 import time
@@ -17,7 +18,9 @@ from typing import Any
 
 import httpx
 
+from kvferry.security import get_credentials
 from tests.fakes import mock_engine
+from tests.support.credentials import join_local_fleet
 
 _START_SECONDS = 280.0
 # More than a busy machine takes, and less than requests may by default: what is free only then was never let go.
@@ -85,9 +88,21 @@ class ClusterProcess:
     def complete(self, **body: Any) -> httpx.Response:
         return self.http.post(f"{self.url}/v1/completions", json={"model": self.model, **body})
 
+    def list_workers(self) -> dict[str, str]:
+        """Return the URL of each reference worker, by its node. No other engine of ``kvferry up`` serves HTTPS."""
+        return {each["node"]: each["name"] for each in self.state()["instances"] if each["name"].startswith("https://")}
+
+    def read_health(self) -> dict[str, dict[str, Any]]:
+        """Return what each reference worker tells its routers, by its node. Raises httpx.TransportError."""
+        with httpx.Client(verify=get_router_context(), timeout=60, trust_env=False) as http:
+            return {node: http.get(f"{url}/health").raise_for_status().json() for node, url in self.list_workers().items()}
+
     def held_blocks(self) -> int | None:
-        """Blocks that are not free over all pools; None while a node does not answer."""
-        held = 0
+        """Blocks that are not free over all pools and reference workers; None while one does not answer."""
+        try:
+            held = sum(round(each["usage"] * each["num_blocks"]) for each in self.read_health().values())
+        except httpx.TransportError:
+            return None
         for node in self.state()["nodes"]:
             pool = node.get("pool")
             if pool is None:
@@ -96,17 +111,17 @@ class ClusterProcess:
         return held
 
     def wait_whole(self, count: int) -> None:
-        """All ``count`` nodes are back, and each pair has handed KV over."""
+        """All ``count`` instances are ready, each with its transfer pool and its store."""
 
         def all_back() -> bool:
             try:
                 nodes = self.state()["nodes"]
             except httpx.TransportError:  # the router is not back
                 return False
-            return len(nodes) == count and all(node["worker"] and node["pool"] and node["pool"]["total"] for node in nodes)
+            return len(nodes) == 2 * count and all(node["worker"] and node["pool"] and node["pool"]["total"] for node in nodes)
 
         wait_until(all_back, 200, f"all {count} nodes are back\n{self.logs()}")
-        wait_until(lambda: bool(self.http.get(f"{self.url}/ready").json()["whole"]), 60, "all pairs serve")
+        wait_until(lambda: bool(self.http.get(f"{self.url}/ready").json()["whole"]), 60, "all instances serve")
 
     def wait_quiet(self, seconds: float = _UNTIL_QUIET_SECONDS) -> None:
         """Nothing is held by anybody, no request counts as running."""
@@ -140,6 +155,12 @@ class ClusterProcess:
         status = self.process.wait(seconds)
         self.read_output(0)
         return status
+
+
+def get_router_context() -> ssl.SSLContext:
+    """Return the TLS context with which this process calls a cluster's workers."""
+    join_local_fleet()
+    return get_credentials().get().client
 
 
 def children(pid: int) -> list[int]:

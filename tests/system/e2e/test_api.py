@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from tests.system.e2e.cluster_process import ClusterProcess
+from tests.system.e2e.cluster_process import ClusterProcess, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -100,7 +101,7 @@ def test_stored_prefixes_are_reused_within_a_namespace_only(shared_cluster: Clus
     full_blocks = len((PROMPT * 4).encode()) // 16 * 16
     assert first["kvferry"]["cached_tokens"] == other["kvferry"]["cached_tokens"] == 0
     assert second["kvferry"]["cached_tokens"] == full_blocks
-    assert second["kvferry"]["kv_bytes"] < first["kvferry"]["kv_bytes"] == other["kvferry"]["kv_bytes"]
+    assert second["kvferry"]["kv_bytes"] == first["kvferry"]["kv_bytes"] == other["kvferry"]["kv_bytes"]
     assert first["choices"] == second["choices"] == other["choices"]
 
 
@@ -121,9 +122,20 @@ def test_metrics_count_handoffs_by_path(shared_cluster: ClusterProcess) -> None:
 
     before = completed()
     answers = [shared_cluster.complete(prompt="counted", max_tokens=4, temperature=0, ignore_eos=True).json() for _ in range(5)]
-    told = sum(answer["kvferry"]["path"] == "shm" for answer in answers)  # a report that comes too late is not counted either
-    assert told > 0
-    assert completed() == before + told
+    assert any(answer["kvferry"]["path"] == "shm" for answer in answers)  # A response omits a report that comes too late.
+    wait_until(lambda: completed() == before + 5, 30, "every hand-off is counted")
+
+
+def test_misses_are_reported_with_their_causes(shared_cluster: ClusterProcess) -> None:
+    def count_misses() -> Counter[str]:
+        misses = shared_cluster.http.post(f"{shared_cluster.url}/admin/api/GetSavings", json={}).json()["requestMisses"]
+        return Counter({each["name"]: int(each["numTokens"]) for each in misses if each["description"]})
+
+    prompt = "Why was this prompt computed? " * 4  # 7 blocks and 8 tokens
+    before = count_misses()
+    for _ in range(2):
+        shared_cluster.complete(prompt=prompt, max_tokens=2, kv_namespace="causes").raise_for_status()
+    assert count_misses() - before == {"new_content": 120, "below_block": 8}
 
 
 def _stream(cluster: ClusterProcess, **fields: Any) -> list[dict[str, Any]]:

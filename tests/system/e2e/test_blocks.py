@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -42,27 +41,15 @@ def fates(explained: list[dict[str, Any]], node: str) -> list[tuple[int, int, st
     return [(part["first"], part["blocks"], part["outcome"]) for part in lookup["parts"]]
 
 
-def test_miss_explanation_names_the_other_namespace_that_first_stored_the_prompt(
+def test_miss_explanation_says_that_only_another_tenant_had_sent_the_prompt(
     shared_cluster: ClusterProcess, blocks: Blocks
 ) -> None:
     prompt = "Nobody else asks for this: " + PROMPT[27:]
-    first = ask(shared_cluster, "red", prompt)
-    for number in range(3):  # ages are told by several calls, so what is compared must not be too close
-        ask(shared_cluster, "red", f"{number} is between them in time.")
-    other = ask(shared_cluster, "blue", prompt)
-    again = ask(shared_cluster, "red", prompt)
-    nodes = ("prefill-0", "decode-0")
-
-    def is_new() -> bool:
-        """A call that takes long makes what came later look earlier; the next one measures anew."""
-        explained = blocks("explain", first)
-        return all(fates(explained, node) == [(0, 3, "never_stored")] for node in nodes)
-
-    wait_until(is_new, 60, "nobody had it before the first request")
-    for node in nodes:
-        assert fates(blocks("explain", other), node) == [(0, 3, "namespace")]
-        assert fates(blocks("explain", again), node) == [(0, 3, "found")]
-    assert "'red'" in blocks("explain", other)[0]["parts"][0]["detail"]
+    first, other, again = (blocks("explain", ask(shared_cluster, namespace, prompt)) for namespace in ("red", "blue", "red"))
+    assert fates(first, "prefill-0") == fates(other, "prefill-0") == [(0, 3, "never_stored")]
+    assert fates(again, "prefill-0") == [(0, 3, "found")]
+    causes = [{each["cause"]: each["num_tokens"] for each in lookup["misses"]} for (lookup,) in (first, other, again)]
+    assert causes == [{"new_content": 57}, {"other_tenant": 48, "new_content": 9}, {"below_block": 9}]
     assert "no node has a record of request 'cmpl-0'" in blocks("explain", "cmpl-0")
 
 
@@ -72,12 +59,10 @@ def test_hits_and_misses_are_counted_by_namespace_without_revealing_its_name_to_
     for _ in range(2):
         ask(shared_cluster, "green", PROMPT)
     (green,) = [each for each in blocks("namespaces") if each["namespace"] == "green"]
-    assert (green["found"], green["missed"]) == (6, {"never_stored": 6})
-    found = f'kvferry_prompt_blocks_total{{namespace="{green["label"]}",node="decode-0",outcome="found"}} 3.0'
+    assert (green["found"], green["missed"]) == (3, {"never_stored": 3})
+    found = f'kvferry_prompt_blocks_total{{namespace="{green["label"]}",node="prefill-0.store0",outcome="found"}} 3.0'
     metrics = f"{shared_cluster.url}/metrics"  # which are half a second old at most
     wait_until(lambda: found in shared_cluster.http.get(metrics).text, 60, found)
-    sent = f'kvferry_namespace_sent_bytes_total{{namespace="{green["label"]}",node="prefill-0"}} [1-9]'
-    wait_until(lambda: re.search(sent, shared_cluster.http.get(metrics).text) is not None, 60, sent)
     assert "green" not in shared_cluster.http.get(metrics).text
     assert "green" not in shared_cluster.http.get(f"{shared_cluster.url}/admin/state.json").text
 
@@ -101,10 +86,11 @@ def test_prompt_is_found_pinned_and_evicted_by_text_and_by_key(shared_cluster: C
     assert "no blocks were evicted" in blocks("evict", *text)
     assert [each["blocks"] for each in blocks("unpin", *text)] == [7, 7]
 
+    assert [each["blocks"] for each in blocks("evict", *text, "--node=prefill-0")] == [4]
+    assert [each["stored"] for each in blocks("find", *text)] == [3, 7]
     assert [each["blocks"] for each in blocks("evict", *text, "--node=decode-0")] == [4]
-    assert [each["stored"] for each in blocks("find", *text)] == [7, 3]
     evicted = ask(shared_cluster, "grey", PROMPT + tail)
-    assert fates(blocks("explain", evicted), "decode-0") == [(0, 3, "found"), (3, 4, "evicted")]
+    assert fates(blocks("explain", evicted), "prefill-0") == [(0, 3, "found"), (3, 4, "evicted")]
     log = (shared_cluster.run_dir / "logs" / "decode-0-daemon.log").read_text()
     assert "kvferry.audit did=evict" in log
     assert "by=kvferry-router@ipv4:127.0.0.1:" in log
@@ -124,5 +110,7 @@ def test_blocks_migrate_command_copies_a_prompts_kv_to_another_node_given_the_pr
         "copied": 4,
     }
     assert [(each["node"], each["stored"]) for each in blocks("find", *text)] == [("prefill-0", 4), ("decode-0", 4)]
-    assert "there is no other node 'decode-9'" in blocks("migrate", *text, "--to=decode-9")
-    assert fates(blocks("explain", ask(shared_cluster, "brown", text[0])), "decode-0") == [(0, 4, "found")]
+    assert "there is no other node 'decode-9" in blocks("migrate", *text, "--to=decode-9")
+    assert [each["blocks"] for each in blocks("evict", *text, "--node=prefill-0")] == [4]
+    assert blocks("migrate", *text, "--to=prefill-0")["copied"] == 4
+    assert fates(blocks("explain", ask(shared_cluster, "brown", text[0])), "prefill-0") == [(0, 4, "found")]

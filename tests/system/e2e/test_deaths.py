@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcess
 @pytest.mark.parametrize("when", [pytest.param("prefill", marks=pytest.mark.extended), "decode"])
 @pytest.mark.parametrize("victim", PROCESSES)
 def test_stream_is_unchanged_when_a_process_is_killed(cluster: ClusterProcess, victim: str, when: str) -> None:
-    _ready(cluster)
+    cluster.wait_whole(2)
     pid = cluster.pid(victim)
     prompt = PROMPT * (15 if when == "prefill" else 1)
     events: list[dict[str, Any] | str] = []
@@ -75,8 +75,8 @@ def test_stream_is_unchanged_when_a_process_is_killed(cluster: ClusterProcess, v
             break
     assert killed_after == [0 if when == "prefill" else 3], "it died when it was to die"
     wait_until(lambda: _is_another(cluster, victim, pid), 60, "it is started again")
-    _ready(cluster)
-    wait_until(lambda: _free(cluster), REQUEST_TIMEOUT / 2, f"all blocks are free again: {cluster.state()}")
+    cluster.wait_whole(2)
+    cluster.wait_quiet(REQUEST_TIMEOUT / 2)
     answer = cluster.complete(prompt=PROMPT, max_tokens=8, temperature=0)
     assert answer.status_code == 200, answer.text
     assert answer.json()["usage"]["completion_tokens"] == 8
@@ -130,14 +130,4 @@ def _is_another(cluster: ClusterProcess, name: str, pid: int) -> bool:
 
 
 def _prefill_holds_blocks(cluster: ClusterProcess) -> bool:
-    return any(holding["owner"].endswith("/prefill") for node in cluster.state()["nodes"] for holding in node["holdings"])
-
-
-def _free(cluster: ClusterProcess) -> bool:
-    """Both pools are there, and every block of them is free."""
-    pools = [node["pool"] for node in cluster.state()["nodes"]]
-    return len(pools) == 2 and all(pool and pool["free"] == pool["total"] > 0 for pool in pools)
-
-
-def _ready(cluster: ClusterProcess) -> None:
-    wait_until(lambda: bool(cluster.http.get(f"{cluster.url}/ready").json()["whole"]), 200, f"all pairs serve\n{cluster.logs()}")
+    return bool(cluster.read_health()["prefill-0"]["usage"])

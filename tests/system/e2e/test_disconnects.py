@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import time
+from functools import partial
 from urllib.parse import urlsplit
 
 import pytest
@@ -27,9 +28,12 @@ def test_prefill_and_decode_free_their_blocks_within_a_second_of_a_client_discon
     prompt = [5, 11, 2] * (4000 if when == "prefill" else 20)
     took: list[float] = []
     for number in range(TRIES):
+        under_way = partial(_under_way, cluster, cluster.read_health()["decode-0"]["num_steps"])
         with _send(cluster, prompt, stream, f"{when}-{stream}-{number}") as connection:
-            wait_until(lambda: _under_way(cluster) in (when, "decode"), PATIENCE, f"{when} under way: {cluster.state()}")
-            in_time = _under_way(cluster) == when
+            wait_until(
+                lambda under_way=under_way: under_way() in (when, "decode"), PATIENCE, f"{when} under way: {cluster.state()}"
+            )
+            in_time = under_way() == when
             connection.close()
         left = time.monotonic()
         wait_until(lambda: cluster.held_blocks() == 0, PATIENCE, f"blocks free: {cluster.state()}")
@@ -41,12 +45,12 @@ def test_prefill_and_decode_free_their_blocks_within_a_second_of_a_client_discon
     raise AssertionError(f"seconds until all was free: {took}")
 
 
-def _under_way(cluster: ClusterProcess) -> str | None:
-    """Prefill while one holds blocks; else decode, whose blocks have no deadline: those of a grant have one."""
-    holdings = [holding for node in cluster.state()["nodes"] for holding in node["holdings"]]
-    if any(holding["owner"].endswith("/prefill") for holding in holdings):
+def _under_way(cluster: ClusterProcess, num_decode_steps: int) -> str | None:
+    """Prefill while that instance holds blocks; else decode, once its instance has run more than ``num_decode_steps``."""
+    health = cluster.read_health()
+    if health["prefill-0"]["usage"]:
         return "prefill"
-    return "decode" if any(holding["remaining_seconds"] is None for holding in holdings) else None
+    return "decode" if health["decode-0"]["num_steps"] > num_decode_steps else None
 
 
 def _send(cluster: ClusterProcess, prompt: list[int], stream: bool, namespace: str) -> socket.socket:

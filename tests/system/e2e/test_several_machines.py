@@ -18,7 +18,6 @@ import pytest
 
 from kvferry.launch.cluster import free_port
 from tests.fakes import mock_engine
-from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import wait_until
 
 pytestmark = [
@@ -52,7 +51,7 @@ def _kvferry(*arguments: str) -> tuple[str, ...]:
 
 
 def test_cluster_survives_the_loss_of_redis(tmp_path: Path) -> None:
-    model = tiny_llama(tmp_path / "model", max_position_embeddings=2048)
+    model = mock_engine.write_model(tmp_path / "model")
     redis_port = free_port("127.0.0.1", 0)
     http_port = free_port("127.0.0.1", 0)
     redis = ("redis-server", "--port", str(redis_port), "--requirepass", "secret", "--save", "", "--dir", str(tmp_path))

@@ -71,7 +71,7 @@ def _on_disk(cluster: ClusterProcess) -> int:
 
 def _restored(cluster: ClusterProcess) -> int | None:
     """Blocks that the prefill daemon has read from its disk; None while it does not answer."""
-    disk = next(node["disk"] for node in cluster.state()["nodes"] if node["node"] == "prefill-0")
+    disk = next(node["disk"] for node in cluster.state()["nodes"] if node["node"] == "prefill-0.store0")
     return int(disk["restored"]) if disk else None
 
 

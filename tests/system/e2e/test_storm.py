@@ -77,7 +77,7 @@ async def _leave_everywhere(cluster: ClusterProcess, rng: random.Random) -> None
         for moment in range(40):
             await leave(client, moment * 0.006, 300, 50)
             await leave(client, moment * 0.0015, 20, 1 + moment % 3)
-        # More than the pool has room for: most leave while they wait for a grant.
+        # More than the pool has room for: most leave while they wait for blocks.
         await asyncio.gather(*(leave(client, rng.uniform(0, 1.5), 700, 100) for _ in range(16)))
 
 

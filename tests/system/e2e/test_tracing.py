@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from tests.fakes.mock_engine import write_model
 from tests.fakes.otlp import receiving, traceparent
-from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import started, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -15,18 +15,16 @@ SAMPLED = "1" * 32
 UNSAMPLED = "2" * 32
 REJECTED = "3" * 32
 ROOT = "router:completions"
-PUSH = f"{ROOT} > router:prefill > engine:Prefill > prefill-0:Push"
 CHAINS = {
     f"{ROOT} > router:choice",
-    f"{ROOT} > router:grant > decode-0:OpenGrant",
-    f"{ROOT} > router:prefill > engine:Prefill > prefill-0:Acquire",
-    PUSH,
-    f"{ROOT} > router:decode > engine:Decode > decode-0:AwaitGrant",
+    f"{ROOT} > router:prefill > engine:completions",
+    f"{ROOT} > router:decode > engine:completions",
+    f"{ROOT} > router:decode > prefill-0:GetHandoff",
 }
 
 
 def test_one_trace_covers_the_router_the_engines_and_the_sidecars(tmp_path):
-    model = tiny_llama(tmp_path / "model", seed=6)
+    model = write_model(tmp_path / "model")
     with receiving() as receiver:
         environment = receiver.environment | {"OTEL_BSP_SCHEDULE_DELAY": "50"}
         with started(model, tmp_path / "run", "--log-format=json", "--pool-bytes=16MiB", env=environment, mock=True) as cluster:
@@ -44,7 +42,6 @@ def test_one_trace_covers_the_router_the_engines_and_the_sidecars(tmp_path):
     chains = receiver.list_chains(SAMPLED)
     request_id = response.headers["x-request-id"]
     assert chains[ROOT].attributes["kvferry.request"] == request_id
-    assert chains[PUSH].attributes["kvferry.bytes"] == response.json()["kvferry"]["kv_bytes"] > 0
     assert not any(span.is_error for span in chains.values())
     assert receiver.list_chains(REJECTED)[ROOT].attributes["kvferry.outcome"] == "unknown_model"
     [new_root] = [span for span in receiver.spans if not span.parent]  # Probes and heartbeats start no traces.
@@ -56,6 +53,8 @@ def test_one_trace_covers_the_router_the_engines_and_the_sidecars(tmp_path):
     assert all(line.startswith("{") for line in text.splitlines()), text
     traced = {entry["process"]: entry for entry in map(json.loads, text.splitlines()) if entry.get("trace_id") == SAMPLED}
     assert (traced["router"]["request_id"], traced["router"]["span_id"]) == (request_id, chains[ROOT].id)
-    assert request_id in traced["daemon[prefill-0]"]["request_id"]
-    assert traced["daemon[prefill-0]"]["fields"]["bytes"] == chains[PUSH].attributes["kvferry.bytes"]
+    [handoff] = [
+        entry for entry in map(json.loads, text.splitlines()) if entry.get("request_id", "").startswith(f"{request_id}-")
+    ]
+    assert (handoff["process"], handoff["fields"]["bytes"]) == ("daemon[prefill-0]", response.json()["kvferry"]["kv_bytes"])
     assert "confidential" not in text

@@ -96,7 +96,7 @@ def test_refuses_an_occupied_port(tmp_path: Path) -> None:
     assert len(done.stderr.strip().splitlines()) == 1
 
 
-@pytest.mark.parametrize("size", ["8m", "90m"], ids=["too-small-for-one", "too-small-for-two"])
+@pytest.mark.parametrize("size", ["8m", "24m"], ids=["too-small-for-one", "too-small-for-two"])
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("unshare"), reason="mounting a small /dev/shm needs root and unshare")
 @pytest.mark.extended
 def test_refuses_an_arena_larger_than_dev_shm(size: str, tmp_path: Path) -> None:
@@ -105,7 +105,7 @@ def test_refuses_an_arena_larger_than_dev_shm(size: str, tmp_path: Path) -> None
     script = f"mount -t tmpfs -o size={size} tmpfs /dev/shm && {shlex.join(up)}; status=$?; ls -A /dev/shm; exit $status"
     done = subprocess.run(["unshare", "--mount", "sh", "-c", script], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2, done
-    assert "64.0 MiB" in done.stderr
+    assert "16.0 MiB" in done.stderr, "the pool for hand-offs, which has a quarter of --pool-bytes"
     assert "/dev/shm" in done.stderr
     assert "--pool-bytes" in done.stderr
     assert len(_list_errors(done.stderr)) == 1
@@ -193,7 +193,7 @@ def test_drained_node_finishes_migrates_its_blocks_and_restarts(tmp_path: Path) 
             return found
 
         def cached() -> int:
-            pools = [node["pool"] for node in cluster.state()["nodes"] if node["node"] == "prefill-0"]
+            pools = [node["pool"] for node in cluster.state()["nodes"] if node["node"] == "prefill-0.store0"]
             return int(pools[0]["cached"]) if pools and pools[0] else 0
 
         asking = [threads.submit(ask, number) for number in range(4)]

@@ -35,16 +35,17 @@ def test_printed_commands_work_in_another_shell(shared_cluster, tmp_path):
     assert not any(key in log.read_text() for log in (shared_cluster.run_dir / "logs").iterdir())
 
 
-def map_pool(pid):
+def map_store(pid):
+    """Map the larger one of a worker's two arenas."""
     descriptors = Path(f"/proc/{pid}/fd").iterdir()
-    arena = next(each for each in descriptors if "kvferry-arena" in str(each.resolve()))
+    arena = max((each for each in descriptors if "kvferry-arena" in str(each.resolve())), key=lambda each: each.stat().st_size)
     with arena.open("r+b") as file:
         return np.memmap(file, np.float32)
 
 
-def test_wrong_kv_on_the_decode_instance_fails_the_command(shared_cluster, monkeypatch, capsys):
+def test_wrong_kv_that_reaches_the_decode_instance_fails_the_command(shared_cluster, monkeypatch, capsys):
     shared_cluster.wait_quiet()
-    pool = map_pool(shared_cluster.pid("decode-0-worker"))
+    pool = map_store(shared_cluster.pid("prefill-0-worker"))
     before = pool.copy()
     audit = Session.audit
 

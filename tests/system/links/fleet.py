@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import httpx
-from tokenizers import Tokenizer, models
 
 from tests.fakes import mock_engine
 from tests.support.certificates import Pki
@@ -17,7 +16,7 @@ from tests.system.links.fabric import Fabric
 from tests.system.net.deployment import CONTROL, DATA, HTTP, SECONDS, WORKER
 
 _NUM_PROMPT_TOKENS = 400  # 307 kB of KV, or 65 ms at the line rate
-_MAX_IN_FLIGHT = 12  # The mock engine stalls if its pool fills up, as it would on an overloaded machine.
+_MAX_IN_FLIGHT = 12  # On an overloaded machine, requests would otherwise pile up.
 
 
 class Request(NamedTuple):
@@ -46,8 +45,7 @@ class Fleet:
         self._network = network
         self._fabric = Fabric()
         self._salts = itertools.count()
-        (folder / "mock").mkdir()
-        Tokenizer(models.WordLevel({str(token): token for token in range(256)}, "0")).save(str(folder / "mock/tokenizer.json"))
+        mock_engine.write_model(folder / "mock")
         redis = network.add_host("redis")
         redis.start("redis", "redis-server", "--bind", redis.ip, "--requirepass", "secret", "--save", "", "--dir", folder)
         self._directory = f"--directory=redis://:secret@{redis.ip}"
@@ -103,7 +101,7 @@ class Fleet:
         return all([(await self.http.get(f"http://{router.ip}:{HTTP}/ready")).is_success for router in self.routers])
 
     async def _complete(self, router):
-        """Time two tokens. The second is the first that needs the KV on the decode instance, as vLLM's first token does."""
+        """Time two tokens, which need the KV on the decode instance."""
         prompt = [token % 256 for token in range(_NUM_PROMPT_TOKENS)]
         started = time.time()
         body = {"model": "mock", "prompt": prompt, "max_tokens": 2, "cache_salt": str(next(self._salts))}

@@ -8,7 +8,6 @@ import ssl
 from collections import Counter
 
 import httpx
-from tokenizers import Tokenizer, models
 
 from kvferry.control import Empty
 from kvferry.proto.codec import api, rpc
@@ -57,8 +56,7 @@ class Deployment:
         self.expected = None
 
     def _write_files(self):
-        (model := self.folder / "mock").mkdir()
-        Tokenizer(models.WordLevel({str(token): token for token in range(256)}, "0")).save(str(model / "tokenizer.json"))
+        mock_engine.write_model(self.folder / "mock")
         (self.folder / "password").write_text(REDIS_PASSWORD)
         self.write_keys(KEYS)
         mount_secret(self.web / "server", self.folder / "https")
@@ -111,7 +109,7 @@ class Deployment:
             *(f"--http-cert-file={self.folder}/https/tls.crt", f"--http-key-file={self.folder}/https/tls.key"),
             f"--admin-listen={host.ip}:{ADMIN}",
             f"--api-keys-file={self.folder}/keys.toml",
-            "--request-timeout=30",  # A grant whose ticket is lost in a partition expires with its request.
+            "--request-timeout=30",
         )
         return host
 
@@ -131,7 +129,7 @@ class Deployment:
         return await self.http.request("POST" if body else "GET", f"https://{router.ip}:{HTTP}{path}", json=body, headers=headers)
 
     async def wait_until_ready(self, *routers):
-        """Wait until the routers, by default all, list every instance and consider every pair healthy."""
+        """Wait until the routers, by default all, list every instance and consider each one healthy."""
 
         async def is_whole(router):
             for host in (router, *self.instances):
@@ -157,11 +155,18 @@ class Deployment:
         async with self.pki.open_channel("admin", f"{host.ip}:{CONTROL}", "sidecar") as channel:
             return await rpc.call(channel, api.GET_STATUS, Empty(), SECONDS, host.name)
 
+    async def get_health(self, host, certificate="router", pki=None):
+        """Call a worker over a new connection."""
+        async with httpx.AsyncClient(verify=(pki or self.pki).create_context(certificate), trust_env=False) as http:
+            return await http.get(f"https://{host.ip}:{WORKER}/health", timeout=SECONDS)
+
     async def wait_until_blocks_are_free(self):
         async def are_free():
-            return all(
-                0 < each.pool.free == each.pool.total for each in await asyncio.gather(*map(self.get_status, self.instances))
-            )
+            for host in self.instances:
+                pool = (await self.get_status(host)).pool
+                if (await self.get_health(host)).json()["usage"] or not 0 < pool.free == pool.total:
+                    return False
+            return True
 
         await wait_for(are_free, "all blocks are returned")
 

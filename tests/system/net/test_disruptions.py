@@ -11,7 +11,7 @@ from kvferry.control import Empty
 from kvferry.errors import PeerUnavailableError
 from kvferry.proto.codec import api, rpc
 from tests.support.certificates import DAY, Pki, mount_secret
-from tests.system.net.deployment import ADDRESSES, CONTROL, HTTP, SECONDS, WORKER, wait_for
+from tests.system.net.deployment import ADDRESSES, CONTROL, HTTP, SECONDS, wait_for
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -26,9 +26,9 @@ async def roll_out(cluster, load, pki):
 
         async def have_reloaded(goals=goals):
             for host in set(goals) & set(cluster.instances):  # A server checks its files when a client connects.
-                for port, method in ((CONTROL, api.GET_STATUS), (WORKER, api.GET_LOAD)):
-                    async with pki.open_channel("admin", f"{host.ip}:{port}", "sidecar") as channel:
-                        await rpc.call(channel, method, Empty(), SECONDS, host.name)
+                async with pki.open_channel("admin", f"{host.ip}:{CONTROL}", "sidecar") as channel:
+                    await rpc.call(channel, api.GET_STATUS, Empty(), SECONDS, host.name)
+                (await cluster.get_health(host, pki=pki)).raise_for_status()
             return all(count_reloads(host) >= goal for host, goal in goals.items())
 
         await wait_for(have_reloaded, "the certificates are reloaded")

@@ -5,7 +5,6 @@ import os
 import sys
 
 import pytest
-from tokenizers import Tokenizer, models
 
 from tests.fakes import mock_engine
 from tests.support.sites import PUBLIC, Site
@@ -77,8 +76,7 @@ def test_containers_with_one_host_name_and_socket_path_hand_off_to_each_other(si
     """They may name the directory differently, have a network each, or even be given one --node."""
     head = site.add_host("head")
     head.joining = site.start_router(head, *KVFERRY, "router", "--port=8080", f"--directory-listen={head.ip}:7000")
-    (model := tmp_path / "mock").mkdir()
-    Tokenizer(models.WordLevel({str(token): token for token in range(256)}, "0")).save(str(model / "tokenizer.json"))
+    model = mock_engine.write_model(tmp_path / "mock")
     host = add_node(site, head, case)
     for role in ("prefill", "decode"):
         if (case, role) == ("bridged", "decode"):

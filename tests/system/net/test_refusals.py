@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 
+import httpx
 import pytest
 
 from kvferry.cli.checks import pair
@@ -13,7 +14,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.transfer.protocol.wire import Hello, Identity
 from kvferry.transfer.send import connect
 from kvferry.types import Path
-from tests.system.net.deployment import ADMIN, CONTROL, DIRECTORY, KEYS, REDIS_PASSWORD, SECONDS, WORKER, wait_for
+from tests.system.net.deployment import ADMIN, CONTROL, DIRECTORY, KEYS, REDIS_PASSWORD, SECONDS, wait_for
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -53,7 +54,6 @@ async def list_nodes(url):
     ("port", "method", "right_role", "wrong_role"),
     [
         (CONTROL, "DaemonService/GetLookups", "admin", "sidecar"),
-        (WORKER, "WorkerService/GetLoad", "router", "sidecar"),
         (ADMIN, "AdminService/GetCluster", "admin", "sidecar"),
         (DIRECTORY, "DirectoryService/ListNodes", "sidecar", "server"),
     ],
@@ -61,7 +61,7 @@ async def list_nodes(url):
 async def test_grpc_port_refuses_wrong_roles_and_bad_certificates(cluster, port, method, right_role, wrong_role):
     service, _, name = method.partition("/")
     method = rpc.Rpc(f"kvferry.v1.{service}", name, api.GET_STATUS.request, api.GET_STATUS.request)  # Both messages are empty.
-    host, role = (cluster.instances[0], "sidecar") if port in (CONTROL, WORKER) else (cluster.routers[0], "router")
+    host, role = (cluster.instances[0], "sidecar") if port == CONTROL else (cluster.routers[0], "router")
 
     async def call(certificate):
         async with cluster.pki.open_channel(certificate, f"{host.ip}:{port}", role) as channel:
@@ -78,6 +78,17 @@ async def test_grpc_port_refuses_wrong_roles_and_bad_certificates(cluster, port,
             async with logging(host, reason):
                 with pytest.raises(PeerUnavailableError, match="--mtls-dir"):
                     await call(certificate)
+
+
+async def test_worker_port_refuses_wrong_roles_and_bad_certificates(cluster):
+    host = cluster.instances[0]
+    assert (await cluster.get_health(host)).is_success
+    refusal = await cluster.get_health(host, "sidecar")
+    assert refusal.status_code == 403
+    assert "requires the role router" in refusal.text
+    for certificate in ("missing", "expired", "foreign"):
+        with pytest.raises(httpx.TransportError):
+            await cluster.get_health(host, certificate)
 
 
 async def test_sidecar_cannot_drain_another_host(cluster):
@@ -102,7 +113,7 @@ async def test_client_with_an_admin_certificate_may_list_a_sidecars_blocks(clust
 async def test_data_port_refuses_bad_certificates(cluster, monkeypatch, path):
     host = cluster.instances[-1]
     [node] = [node for node in await list_nodes(cluster.format_redis_url()) if node.address.node == host.name]
-    hello = Hello(Identity(node.address, node.worker.layout, node.worker.fingerprint), path, "0" * 16, 0, ())
+    hello = Hello(Identity(node.address, node.engine.worker.layout, node.engine.worker.fingerprint), path, "0" * 16, 0, ())
     for certificate, (received, logged) in DATA_REASONS.items():
         monkeypatch.setattr("kvferry.security.credentials._credentials", cluster.pki.load_unchecked(certificate))
         async with logging(host, logged):

@@ -6,7 +6,6 @@ import subprocess
 import sys
 
 import pytest
-from tokenizers import Tokenizer, models
 
 from tests.fakes import mock_engine
 from tests.support import ports
@@ -28,10 +27,7 @@ def site(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("models") / "mock"
-    folder.mkdir()
-    Tokenizer(models.WordLevel({str(token): token for token in range(256)}, "0")).save(str(folder / "tokenizer.json"))
-    return folder
+    return mock_engine.write_model(tmp_path_factory.mktemp("models") / "mock")
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +90,7 @@ def test_fleet_outlasts_a_restart_of_its_router_which_prints_its_secrets_once(si
 def test_commands_on_the_routers_host_need_no_setting(fleet):
     assert fleet.list_states() == ["ready", "ready"]
     assert "prefill" in fleet.run_command("blocks", "list", f"--router={fleet.url}")
-    [pool] = json.loads(fleet.run_command("status", "--json"))["instances"][0]["pools"]
+    pool, _ = json.loads(fleet.run_command("status", "--json"))["instances"][0]["pools"]
     assert json.loads(fleet.run_command("blocks", "--json", f"--daemon={pool['control']}"))[0]["node"] == "prefill"
 
 
@@ -132,7 +128,7 @@ def test_one_variable_opens_a_fleet_and_status_says_so(site, model, fleet):
     wait_for_handoff(site, head)
     assert "mTLS is off" in head.run(*KVFERRY, "status", check=False)
     assert "gRPC: open" in describe_ports(head, fleet)
-    assert describe_ports(prefill, fleet) == ["data: open", "gRPC: open", "gRPC: open"]
+    assert describe_ports(prefill, fleet) == ["HTTP: /health /v1/models", "data: open", "gRPC: open"]
 
 
 def test_two_routers_on_redis_take_one_token(site, model, tmp_path):

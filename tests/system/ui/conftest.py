@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.tiny_models import tiny_llama
+from tests.fakes.mock_engine import write_model
 from tests.system.e2e.cluster_process import started
 from tests.system.ui.browser import launch_browser
 from tests.system.ui.cluster import MARKUP, Cluster
@@ -20,7 +20,7 @@ def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ui")
     # A pool has 512 blocks, so that each cell of the overview is one block.
     flags = ("--prefill=2", "--pool-bytes=6MiB", "--quota=capped=25%", f"--admin-key={ADMIN_KEY}")
-    with started(tiny_llama(folder / f"model{MARKUP}"), folder / "run", *flags, mock=True, cls=Cluster) as cluster:
+    with started(write_model(folder / f"model{MARKUP}", context=1024), folder / "run", *flags, mock=True, cls=Cluster) as cluster:
         yield cluster
 
 

@@ -95,7 +95,7 @@ def test_erasing_a_tenant_needs_a_typed_confirmation(ui, cluster):
     confirmation.fill("erase")
     ui.confirm("Erase")
     ui.show("Actions")
-    expect(ui.row("Audit log", "erased tenant")).to_contain_text("3 of 3 sidecars done, 4 blocks (memory 4)")
+    expect(ui.row("Audit log", "erased tenant")).to_contain_text("3 of 3 sidecars done, 8 blocks (memory 8)")
     ui.show("Placement")
     ui.search(stored["staying"].prompt, "staying")
     ui.expect_cells(stored["staying"].holder, 4)

@@ -33,6 +33,7 @@ def test_first_screen_shows_health_savings_and_predictions(browser, cluster, tmp
         expect(ui.page.get_by_label("Summary")).to_contain_text(re.compile(r"Healthy.*Nothing"))
         expect(ui.page.get_by_label("Savings")).to_contain_text(re.compile(r"\d%.*saved[\d.]+ [µm]?s"))
         expect(ui.row("Saved by caches", "Host memory")).to_contain_text(re.compile(rf"%{num_saved:,}[\d.]+ [µm]?s"))
+        expect(ui.row("Lost to misses", Cause.NEW_CONTENT.description)).to_contain_text(re.compile(r"^new content.*%\d"))
         ui.click("All store lookups")
         expect(ui.row("Lost to misses", "never stored")).to_contain_text(re.compile(r"\d [µm]?s"))
         expect(ui.panel("Would more memory pay?").get_by_role("img")).to_contain_text(re.compile(r"%.*0.5.*now.*iB2"))

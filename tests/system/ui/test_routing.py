@@ -4,7 +4,7 @@ import re
 
 from playwright.sync_api import expect
 
-from tests.support.tiny_models import tiny_llama
+from tests.fakes.mock_engine import write_model
 from tests.system.e2e.cluster_process import started
 from tests.system.ui.cluster import Cluster
 from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
@@ -13,7 +13,7 @@ from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 def test_request_details_show_the_predicted_ttft_and_the_routing_options_considered(browser, tmp_path):
     flags = "--prefill=2", "--pool-bytes=6MiB", "--placement=joint", f"--admin-key={ADMIN_KEY}"
     with (
-        started(tiny_llama(tmp_path / "model"), tmp_path / "run", *flags, mock=True, cls=Cluster) as cluster,
+        started(write_model(tmp_path / "model"), tmp_path / "run", *flags, mock=True, cls=Cluster) as cluster,
         open_dashboard(browser, cluster.url) as ui,
     ):
         cluster.store("joint", 6)

@@ -5,7 +5,6 @@ import re
 import signal
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from google.protobuf.json_format import MessageToJson
@@ -17,7 +16,7 @@ from kvferry.router.admin.control.usage import describe_member
 from kvferry.router.admin.service import Reply
 from kvferry.router.fleet.engine_cache import EngineCache
 from tests.system.e2e.cluster_process import wait_until
-from tests.system.ui.cluster import MARKUP, PREFILLS, make_prompt, suspended
+from tests.system.ui.cluster import MARKUP, suspended
 from tests.system.ui.dashboard import ADMIN_KEY, VIEWS, open_dashboard
 
 
@@ -45,13 +44,13 @@ def test_drain_stops_the_sidecar(ui, cluster):
 
 
 def test_pool_counts_agree_with_the_cli(ui, cluster):
-    holder = cluster.store("counts", 6).holder
+    pool = f"{cluster.store('counts', 6).holder}.store0"
     command = [sys.executable, "-m", "kvferry.cli", "blocks", f"--router={cluster.url}"]
-    line = next(each for each in subprocess.check_output(command, text=True).splitlines() if holder in each)
+    line = next(each for each in subprocess.check_output(command, text=True).splitlines() if pool in each)
     counts = [word for word in line.split() if word.isdigit()]
     assert int(counts[2]) >= 6
     ui.show("Cluster")
-    expect(ui.row("Pools", holder).get_by_role("cell")).to_have_text([holder, *counts[:6]])
+    expect(ui.row("Pools", pool).get_by_role("cell")).to_have_text([pool, *counts[:6]])
 
 
 def test_dashboard_shows_a_requests_stages_chosen_instance_and_cache_misses(ui, cluster):
@@ -74,13 +73,15 @@ def test_dashboard_shows_a_requests_stages_chosen_instance_and_cache_misses(ui, 
 
 
 def test_dashboard_shows_held_blocks_and_tenant_quotas(ui, cluster):
-    ui.show("Holds and tenants")
-    with ThreadPoolExecutor() as threads, suspended(*(cluster.pid(f"{name}-worker") for name in PREFILLS)):
-        threads.submit(cluster.complete, prompt=make_prompt("hold", 11), max_tokens=2, kv_namespace="capped")
-        expect(ui.row("Holds", "decode-0")).to_contain_text(re.compile(r"/decode.*12.*in \d+ (s|min)"))
+    """An engine holds its store's blocks only while it copies them, which is too short to see."""
+    hold = Hold(instance="decode-0", node="decode-0.store0", owner="r1/decode", request_id="r1", stage="decode", num_blocks=12)
+    hold.remaining_seconds = 30
+    body = MessageToJson(ListHoldsResponse(holds=[hold], total_size=1), always_print_fields_with_no_presence=True)
+    ui.page.route("**/ListHolds", lambda route: route.fulfill(body=body, content_type="application/json"))
+    cluster.store("hold", 11, kv_namespace="capped")
     ui.page.goto(f"{cluster.url}/admin#/holds?instance=decode-0")
+    expect(ui.row("Holds", "decode-0")).to_contain_text(re.compile(r"/decode.*12.*in \d+ (s|min)"))
     expect(ui.row("Tenants", "capped")).to_contain_text("% of 128")
-    cluster.wait_whole(3)
 
 
 def test_dashboard_shows_the_peer_and_cause_of_blocks_quarantined_by_a_failed_kv_load(ui):

@@ -34,10 +34,12 @@ def wheel(folder, request):
 
 @pytest.fixture(scope="session")
 def installed(folder, wheel):
-    """The environments ``base`` and ``router``."""
-    environments = {name: Environment(folder / name) for name in ("base", "router")}
+    """The environments ``base``, ``router`` and ``engine``."""
+    environments = {name: Environment(folder / name) for name in ("base", "router", "engine")}
     with ThreadPoolExecutor() as threads:
-        list(threads.map(lambda name: environments[name].install_wheel(wheel, EXTRAS[name]), environments))
+        installing = threads.submit(environments["engine"].install_mock_engine, wheel)
+        list(threads.map(lambda name: environments[name].install_wheel(wheel, EXTRAS[name]), ("base", "router")))
+        installing.result()
     return environments
 
 

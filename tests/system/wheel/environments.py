@@ -41,6 +41,11 @@ class Environment:
         pins = pin_lower_bounds(list_requirements(extras)) if IS_OLDEST else ()
         self.install(f"{wheel}[{','.join(extras)}]" if extras else wheel, *pins)
 
+    def install_mock_engine(self, wheel):
+        """Install the wheel with the ``worker`` extra, except for what only a real model needs."""
+        requirements = [each for each in list_requirements(["worker"]) if Requirement(each).name not in ("torch", "transformers")]
+        self.install(wheel, *(pin_lower_bounds(requirements) if IS_OLDEST else requirements))
+
     def start(self, *command):
         return subprocess.Popen(command, cwd=self.home, env=self.variables)
 

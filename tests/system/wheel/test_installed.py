@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(1800)
 
 @pytest.fixture(scope="module")
 def model(folder):
-    """A tiny Llama with one token per byte. Its tokenizer.json enables truncation and padding, which the router must ignore."""
+    """A tiny Llama with one token per byte. Its tokenizer.json enables truncation and padding, which the worker must ignore."""
     from tokenizers import Tokenizer
 
     from tests.support.tiny_models import tiny_llama
@@ -79,14 +79,15 @@ assert "pyverbs" not in sys.modules and "libibverbs" not in open("/proc/self/map
 
 def test_router_and_sidecars_serve_a_disaggregated_request(installed, model):
     base = installed["base"]
-    shutil.copy(ROOT / "tests/fakes/mock_engine.py", base.home)
+    engine = installed["engine"]
+    shutil.copy(ROOT / "tests/fakes/mock_engine.py", engine.home)
     directory = f"unix:{base.home}/directory.sock"
     with contextlib.ExitStack() as stack:
         cluster = Cluster(stack, installed, f"--directory-listen={directory}")
         for role in ("prefill", "decode"):
             sockets = f"--socket-dir={base.home}/{role}"
             cluster.start(base, "kvferry", "daemon", sockets, f"--directory={directory}", "--pool-bytes=8MiB")
-            cluster.start(base, "python", "mock_engine.py", "worker", sockets, f"--role={role}", f"--model={model}")
+            cluster.start(engine, "python", "mock_engine.py", "worker", sockets, f"--role={role}", f"--model={model}")
         cluster.wait_for("/ready")
         completion = cluster.post("/v1/completions", model="tiny", prompt="x" * 100, max_tokens=8)
         assert (completion["usage"]["prompt_tokens"], completion["usage"]["completion_tokens"]) == (100, 8)

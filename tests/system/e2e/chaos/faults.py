@@ -9,25 +9,28 @@ import os
 import secrets
 import signal
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from random import Random
 
 import httpx
+import msgspec
 
-from kvferry.control import OpenGrant
-from kvferry.errors import KvferryError, OutOfBlocksError
+from kvferry.common.protocol.generation import ORDER_FIELD, Order
+from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.types import RequestId
+from kvferry.workers.reference.model import PAGE_TOKENS
 from tests.support import linux
 from tests.support.credentials import join_local_fleet
 from tests.system.e2e.chaos.plan import Fault, Kind
 from tests.system.e2e.chaos.vllm_cluster import VllmClusterProcess
-from tests.system.e2e.cluster_process import ClusterProcess
+from tests.system.e2e.cluster_process import ClusterProcess, get_router_context
 
 _PIDFD_GETFD = 438  # the number of the system call, the same on all machines; Python has no name for it
 _CALL_SECONDS = 2.0
+_FILL_BLOCKS = 8
 
 
 async def act(cluster: ClusterProcess, fault: Fault) -> bool:
@@ -51,7 +54,7 @@ async def act(cluster: ClusterProcess, fault: Fault) -> bool:
                 case Kind.FILL if isinstance(cluster, VllmClusterProcess):
                     return await _fill_vllm(cluster.get_url(node), fault.seconds)
                 case Kind.FILL:
-                    return await _fill(await asyncio.to_thread(_control, cluster, node), fault.seconds)
+                    return await _fill(await asyncio.to_thread(cluster.list_workers), node, fault.seconds)
         except (LookupError, ProcessLookupError, KvferryError, httpx.HTTPError):
             return False
     return True
@@ -94,29 +97,30 @@ def _connections(pid: int, process: int) -> Iterator[socket.socket]:
                 sock.close()
 
 
-def _control(cluster: ClusterProcess, name: str) -> str:
-    return next((str(node["control"]) for node in cluster.state()["nodes"] if node["node"] == name), "")
+async def _fill(workers: Mapping[str, str], node: str, seconds: float) -> bool:
+    """Exhaust a decode worker's cache with requests whose KV is never sent, and end them after ``seconds``.
 
-
-async def _fill(control: str, seconds: float) -> bool:
-    """Exhaust a pool with ever smaller grants that are left to expire. Return whether any was granted."""
-    join_local_fleet()
-    if not control:
-        raise LookupError("the node is not listed")
-    channel = rpc.connect(control)
-    granted_any = False
-    try:
-        tokens = 256
-        while tokens:
-            wanted = OpenGrant(RequestId(f"fill-{secrets.token_hex(8)}"), tokens, (), seconds)
-            try:
-                await rpc.call(channel, api.OPEN_GRANT, wanted, _CALL_SECONDS, control)
-                granted_any = True
-            except OutOfBlocksError:
-                tokens //= 2
-    finally:
-        await channel.close()
-    return granted_any
+    Return whether any request had to wait for blocks.
+    """
+    async with httpx.AsyncClient(verify=get_router_context(), timeout=_CALL_SECONDS, trust_env=False) as http:
+        source = (await http.get(f"{workers['prefill-0']}/health")).json()["source"]
+        if not source:
+            return False
+        url = workers[node]
+        num_blocks = (await http.get(f"{url}/health")).json()["num_blocks"]
+        requests = []
+        for _ in range(num_blocks // _FILL_BLOCKS + 1):
+            name = RequestId(f"fill-{secrets.token_hex(8)}")
+            order = msgspec.to_builtins(Order(name, 0, 0, name, source=source))
+            body = {"model": "model", "prompt": [0] * (_FILL_BLOCKS * PAGE_TOKENS), "max_tokens": 1, ORDER_FIELD: order}
+            requests.append(asyncio.create_task(http.post(f"{url}/v1/completions", json=body, timeout=None)))
+        try:
+            await asyncio.sleep(seconds)
+            return bool((await http.get(f"{url}/health")).json()["num_waiting"])
+        finally:
+            for each in requests:
+                each.cancel()
+            await asyncio.gather(*requests, return_exceptions=True)
 
 
 async def _fill_vllm(url: httpx.URL, seconds: float) -> bool:

@@ -16,7 +16,7 @@ class Kind(Enum):
     CUT = "cut"
     """``share`` of the process's connections are shut down"""
     FILL = "fill"
-    """the node's pool is exhausted for ``seconds``"""
+    """the node's KV cache is exhausted for ``seconds``"""
 
 
 @dataclass(frozen=True, slots=True)
