@@ -31,6 +31,7 @@ from kvferry.kvstore.daemon.identity import PoolId, Purpose
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
@@ -67,11 +68,15 @@ async def open_store(socket_dir: FilePath) -> FilePath:
     return socket_dir / pool.name
 
 
+def get_sidecar(primary: BasePool) -> Sidecar:
+    """Return the sidecar in this process whose primary pool ``serve`` has yielded."""
+    return primary.annotate.__self__
+
+
 async def find_store(primary: BasePool, socket_dir: FilePath) -> CachePool:
     """Open and return the first store of a sidecar in this process."""
     await open_store(socket_dir)
-    sidecar = primary.annotate.__self__
-    return sidecar._nodes[PoolId(Purpose.STORE, 0)]
+    return get_sidecar(primary)._nodes[PoolId(Purpose.STORE, 0)]
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]], what: str, seconds: float = 10.0) -> None:

@@ -17,6 +17,7 @@ from kvferry.kvstore.daemon.main import serve
 from kvferry.proto.codec import api, rpc
 from kvferry.workers.client.sidecar.jobs import Jobs
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
+from tests.support.daemons import get_sidecar
 
 SPEC = kvferry.KVSpec("model-a", layers=3, heads=4, head_dim=16, dtype="float32", block_tokens=4)
 
@@ -55,6 +56,11 @@ class Sidecar:
         self._stop = asyncio.Event()
         self._serving = asyncio.run_coroutine_threadsafe(serve_until_stopped(), Jobs(1).loop)
         wait_until(lambda: self.node or (self._serving.done() and self._serving.result()))
+
+    @property
+    def ordering(self):
+        """The service that keeps the order of puts, deletes and erases for all of the sidecar's stores."""
+        return get_sidecar(self.node)._ordering
 
     def stop(self):
         Jobs(1).loop.call_soon_threadsafe(self._stop.set)

@@ -40,9 +40,9 @@ from kvferry.transfer.verbs.selection import select_ports
 from kvferry.transfer.verbs.served import ServedRail
 from kvferry.transfer.verbs.watcher import PortWatcher
 from kvferry.transfer.verbs.way import Way
-from kvferry.types import OwnerId, Path
+from kvferry.types import Path
 from tests.fakes.vllm import free_port
-from tests.support.daemons import Worker, directory_server, eventually, rank_info, worker_info
+from tests.support.daemons import Worker, directory_server, eventually, rank_info
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, Rig, send, spans_by_layer
 from tests.transfer.verbs.rdma_machine import add_device, write
 
@@ -176,8 +176,8 @@ async def test_sidecar_keeps_serving_after_rdma_memory_registration_fails(num_su
     verbs.mr.MR.side_effect = [MagicMock()] * num_successes + [RuntimeError("injected")]
     socket = tmp_path / "directory.sock"
     config = DaemonConfig(node="n", socket_dir=tmp_path / "n", directory=f"unix:{socket}", pool_bytes=64 << 10)
-    async with directory_server(socket), serve(config), Worker(config.socket_dir, worker_info()) as worker:
-        assert len((await worker.acquire(OwnerId("r/prefill"), 3)).blocks) == 3
+    async with directory_server(socket), serve(config), Worker(config.socket_dir, rank_info()) as worker:
+        assert worker.layout.blocks == rank_info().layout.blocks
     assert "RuntimeError: injected" in caplog.text
 
 

@@ -15,13 +15,13 @@ import pytest
 
 from kvferry.cli.checks.pair import pair_up
 from kvferry.clock import ManualClock
-from kvferry.common.options import parse
+from kvferry.common.options import parse, to_arguments
 from kvferry.config import DaemonConfig, UpConfig
 from kvferry.config.rdma_settings import RdmaSettings
 from kvferry.errors import ConfigError
 from kvferry.handoff import DataEndpoint
 from kvferry.kvstore.daemon.main import serve
-from kvferry.launch.cluster import daemon_of
+from kvferry.launch.cluster import configure_daemon
 from kvferry.transfer.protocol.wire import RailInfo, read_queue
 from kvferry.transfer.transports.verbs import RdmaLink, RdmaTransport
 from kvferry.transfer.verbs.adapters import Adapters
@@ -33,7 +33,7 @@ from kvferry.transfer.verbs.selection import choose_inbound, select_ports
 from kvferry.transfer.verbs.steering import Steering
 from kvferry.types import Role
 from kvferry.workers.device.adapters import find_pci_address
-from tests.support.daemons import Worker, worker_info
+from tests.support.daemons import Worker, rank_info
 from tests.transfer.transports.target_rig import address
 from tests.transfer.verbs.rdma_machine import NETWORKS, add_device, add_gpu_host, write
 
@@ -234,7 +234,7 @@ def remodel(host, kind):
         flags = [f"--rdma-gpu-devices=0000{gpu.path[-1].upper()}=mlx5_{index}" for index, gpu in enumerate(gpus)]
         up = parse(UpConfig, flags, {}, prog="up")
         ports = select_ports(
-            ports, parse(DaemonConfig, daemon_of(up, "p", Role.PREFILL, host.root).arguments[1:], {}, prog="").rdma
+            ports, parse(DaemonConfig, to_arguments(configure_daemon(up, "p", Role.PREFILL, host.root)), {}, prog="daemon").rdma
         )
     return ports, gpus
 
@@ -345,7 +345,7 @@ async def test_sidecar_learns_the_pci_location_of_a_ranks_gpu_for_nic_selection(
     monkeypatch.setattr("kvferry.kvstore.daemon.pools.memory.Steering", lambda: steering)
     monkeypatch.setattr("kvferry.kvstore.daemon.pools.memory.locate_pci_device", lambda text: locate_pci_device(text, host.root))
     config = DaemonConfig(node="n", socket_dir=tmp_path / "n", pool_bytes=64 << 10)
-    async with serve(config), Worker(config.socket_dir, replace(worker_info(), pci_address=cuda)):
+    async with serve(config), Worker(config.socket_dir, replace(rank_info(), pci_address=cuda)):
         assert steering.gpu == host.gpus[5]
 
 
@@ -360,7 +360,7 @@ async def test_sidecar_learns_the_pci_location_of_a_ranks_gpu_for_nic_selection(
 )
 def test_up_command_passes_device_gid_and_pkey_options_to_its_sidecars(host, text, expected):
     up = parse(UpConfig, [f"--rdma-devices={text}", "--rdma-gid-index=0", "--rdma-pkey=0x8001"], {}, prog="up")
-    settings = parse(DaemonConfig, daemon_of(up, "p", Role.PREFILL, host.root).arguments[1:], {}, prog="daemon").rdma
+    settings = parse(DaemonConfig, to_arguments(configure_daemon(up, "p", Role.PREFILL, host.root)), {}, prog="daemon").rdma
     assert (settings.gid_index, settings.pkey) == (0, 0x8001)
     assert set(map(str, select_ports(host.ports, settings))) == set(expected)
 

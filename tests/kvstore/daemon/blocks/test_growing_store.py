@@ -67,7 +67,7 @@ def test_put_waits_for_a_growing_store_instead_of_evicting(host, start_sidecar, 
     sidecar = start_sidecar(store_bytes="16MiB")
     client = connect(sidecar=sidecar)
     prompts = [put(client, 1, MIB * 3 // 4)]
-    store = sidecar.node.gate.gates[-1].state.store_or_none
+    store = sidecar.ordering._gates[-1].state.store_or_none
     with ThreadPoolExecutor(2) as threads, contextlib.ExitStack() as stack:
         stack.callback(host.may_grow.set)
         waiting = [threads.submit(put, client, 2, MIB * 3 // 4), threads.submit(put, client, 3, 4 * MIB)]
@@ -104,7 +104,7 @@ def test_value_that_exceeds_a_stopped_store_is_refused_and_the_old_one_stays(hos
             host.may_grow.set()
             wait_until(lambda: list_warnings(sidecar))
         replacing = thread.submit(client.put_value, "key", bytes(5 * MIB))
-        store = sidecar.node.gate.gates[-1].state.store_or_none
+        store = sidecar.ordering._gates[-1].state.store_or_none
         wait_until(lambda: store.num_refusals or replacing.done())
         host.may_grow.set()
         with pytest.raises(ContextLengthError):

@@ -36,7 +36,7 @@ def test_erased_blocks_are_counted_separately_for_each_tenant(erase, start):
     wait_until(lambda: sidecar.status("store0").disk.blocks == 3 * NUM_BLOCKS)
     erase([sidecar], "--tenant=acme")
     assert f"disk {NUM_BLOCKS}," in erase([sidecar], "--tenant=globex")[1]
-    order = sidecar.node.order
+    order = sidecar.ordering.order
     tiers = [report(order.floors.get(Scope(tenant_of("acme")))) for report in order.reporters]
     assert sum(each.num_erased for each in tiers if each.tier == "disk") == 2 * NUM_BLOCKS
 

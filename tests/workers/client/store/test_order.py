@@ -269,11 +269,11 @@ def test_remove_all_outlives_a_diskless_sidecar_that_has_not_saved_its_state(sta
     store.put("key", OLD)
     assert store.remove_all(force=True) == 1
     store.close()
-    [floor] = sidecar.node.order.floors
+    [floor] = sidecar.ordering.order.floors
     sidecar.stop()
     assert not (sidecar.path / "order.state").exists()
     sidecar.start()
-    wait_until(lambda: list(sidecar.node.order.floors) == [floor])
+    wait_until(lambda: list(sidecar.ordering.order.floors) == [floor])
 
 
 @pytest.mark.parametrize("num_values", [3, 300])
@@ -301,7 +301,7 @@ def test_values_are_gone_for_every_call_before_remove_all_has_evicted_them(start
     store = open_mooncake(sidecar)
     assert store.put_batch(["read", "removed", "put", "untouched"], [OLD] * 4) == 0
     assert store.remove_all(force=True) == 4
-    wait_until(lambda: not sidecar.node.order.storage.may_have_to_save)  # The native core may then answer a remove.
+    wait_until(lambda: not sidecar.ordering.order.storage.may_have_to_save)  # The native core may then answer a remove.
     assert store.is_exist("read") == 0
     assert store.remove("removed", force=True) == -704
     assert store.put("put", NEW) == 0
@@ -332,7 +332,7 @@ def test_remove_misses_a_value_of_a_peers_remove_all_before_the_sweep(join, star
     wait_until(lambda: remover.is_exist("put again") == 1)
     remover.remove_all(force=True)
     if tier == "memory":
-        wait_until(lambda: not holder.node.order.storage.may_have_to_save)  # The native core may then answer a remove.
+        wait_until(lambda: not holder.ordering.order.storage.may_have_to_save)  # The native core may then answer a remove.
     assert store.remove("removed", force=True) == -704
     assert store.put("put again", NEW) == 0
     assert store.remove("put again", force=True) == 0
@@ -343,12 +343,12 @@ def test_sidecar_does_not_serve_data_that_was_deleted_while_it_was_frozen(join, 
     frozen = join("b")
     store = open_mooncake(frozen)
     store.put("key", OLD)
-    order = here.node.order
-    exchange = frozen.node.gate.exchange
-    monkeypatch.setattr(here.node.gate.exchange, "_has_news", lambda _: False)  # Its next retry is still far off.
+    order = here.ordering.order
+    exchange = frozen.ordering.exchange
+    monkeypatch.setattr(here.ordering.exchange, "_has_news", lambda _: False)  # Its next retry is still far off.
 
     async def miss_remove_all():
-        order.learn(Floor(Scope(marker=store._client._scope[:4]), frozen.node.order.clock.stamp()))
+        order.learn(Floor(Scope(marker=store._client._scope[:4]), frozen.ordering.order.clock.stamp()))
         read_clock = exchange._now
         exchange._now = lambda: read_clock() + 6.0
 
@@ -365,7 +365,7 @@ def test_sidecar_resuming_from_a_freeze_serves_kv_at_once_but_delays_get_value_u
     with connect(SPEC, sidecar) as writer:
         writer.put_value("key", b"value")
     markers.put(sidecar, "acme")
-    exchange = sidecar.node.gate.exchange
+    exchange = sidecar.ordering.exchange
     read_clock = exchange._now
     has_news = asyncio.Event()
 
@@ -387,7 +387,7 @@ def test_sidecar_that_learns_of_a_remove_all_late_erases_only_the_data_stored_be
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB", disk_write="back")
     store = open_mooncake(sidecar)
     store.put("removed", OLD)
-    floor = Floor(Scope(marker=store._client._scope[:4]), sidecar.node.order.clock.stamp())
+    floor = Floor(Scope(marker=store._client._scope[:4]), sidecar.ordering.order.clock.stamp())
     store.put("later", NEW)
     store.close()
     sidecar.stop()
@@ -397,7 +397,7 @@ def test_sidecar_that_learns_of_a_remove_all_late_erases_only_the_data_stored_be
     store = open_mooncake(sidecar)
 
     async def learn():
-        sidecar.node.order.learn(floor)
+        sidecar.ordering.order.learn(floor)
 
     run(learn())
     wait_until(lambda: not any(part in blocks.read_bytes() for part in (OLD[:64], OLD[-64:])))
@@ -411,7 +411,7 @@ def test_delayed_erase_removes_only_blocks_written_before_it_even_if_since_reloa
     sidecar.stop()
     sidecar.start()
     markers.put(sidecar, "acme", 1)
-    order = sidecar.node.order
+    order = sidecar.ordering.order
     floor = Floor(Scope(), order.clock.stamp())
     assert markers.count_hits(sidecar, "acme", 0) == markers.NUM_BLOCKS
     markers.put(sidecar, "acme", 2)
@@ -482,7 +482,7 @@ def test_put_is_saved_synchronously_if_another_rank_may_hold_an_untracked_older_
         sidecar.start()
     writer = connect(None, sidecar, **SMALL)
     writer.put_value("opens the disk", NEW)
-    wait_until(lambda: sum(bool(pool.open_format) for pool in sidecar.node.gate.gates) == 1 + is_open)
+    wait_until(lambda: sum(bool(pool.open_format) for pool in sidecar.ordering._gates) == 1 + is_open)
     save_put = Gate.save_put
     synced = []
     monkeypatch.setattr(Gate, "save_put", lambda gate: synced.append(gate) or save_put(gate))
@@ -498,8 +498,8 @@ def test_overwritten_data_counts_as_removed_from_disk_only_after_its_readers_rel
     holder = connect(None, sidecar, **SMALL)
     holder.put_value("key", OLD)
     wait_until(lambda: count_on_disk(sidecar) == 3)
-    order = sidecar.node.order
-    name = wait_until(lambda: next((pool.open_format for pool in sidecar.node.gate.gates if pool.open_format), ""))
+    order = sidecar.ordering.order
+    name = wait_until(lambda: next((pool.open_format for pool in sidecar.ordering._gates if pool.open_format), ""))
     [head] = holder._hash_heads(["key"])
     hold = holder._store.hold(holder._store.attachment, (head,))
     assert asyncio.run_coroutine_threadsafe(hold.lease(), holder._jobs.loop).result()
@@ -642,7 +642,7 @@ def test_value_replaced_with_another_block_size_stays_gone_after_the_log_overflo
         client.put_value("replaced", NEW)
         client.delete_value("deleted")
     with open_store(block_bytes) as client:
-        order = sidecar.node.order
+        order = sidecar.ordering.order
         for number in range(9):
             keys = [f"{number}-{index}" for index in range(2)]
             client.put_values(keys, [b"filler"] * 2)
