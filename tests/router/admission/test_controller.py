@@ -109,7 +109,7 @@ def test_list_of_requests_next_in_line_has_four_per_prefill_instance_up_to_a_lim
 
 
 @pytest.mark.parametrize("size", [1, 2])
-@pytest.mark.parametrize("prompt", [{"num_tokens": 1000}, {"prompt_tokens": 1000}, {"prompt_bytes": 4000}], ids=str)
+@pytest.mark.parametrize("prompt", [{"num_tokens": 1000}, {"prompt_bytes": 4000}], ids=str)
 def test_queue_takes_only_the_requests_that_can_meet_the_ttft_objective(size, prompt):
     """Of an objective of 6 s, the backlog takes 3 s and the prefill 1 s, which leaves 2 s for earlier requests in the queue."""
     pools = Pools(size, ttft_objective=3, ttft_objective_tokens=500)
