@@ -207,6 +207,11 @@ def _read_totals(member: Member) -> Iterator[tuple[str, PromptTotals]]:
     size = member.block_tokens
     if cache is not None and cache.totals is not None:
         yield cache.totals.reporter, _split_stored(cache.totals, member)
+    elif member.is_reference:  # It reads its store as a client does, which only the tenants' counters show.
+        for address, status in _list_first_stores(member):
+            num_tokens = size * sum(map(_count_lookups, status.namespaces))
+            num_found = size * sum(use.found for use in status.namespaces)
+            yield address, _split_stored(PromptTotals("", num_tokens, {}, 0.0, num_found), member)
     elif cache is None or cache.lacks_totals:
         for address, status in _list_first_stores(member):
             if (reuse := status.reuse) and reuse.num_blocks and size:
@@ -235,7 +240,8 @@ def _split_stored(totals: PromptTotals, member: Member) -> PromptTotals:
 def _read_store_misses(member: Member) -> Iterator[tuple[str, int, Counts]]:
     """Yield, for each tenant of each store, its key, its lookups and its missed tokens."""
     for address, status in _list_first_stores(member):
-        for use in status.namespaces if status.reuse and status.reuse.num_blocks else ():
+        serves_engine = member.is_reference or (status.reuse and status.reuse.num_blocks)
+        for use in status.namespaces if serves_engine else ():
             counts = {(STORE_MISS, each.reason.value): each.blocks * member.block_tokens for each in use.missed}
             yield f"{address} {namespace_label(use.namespace)}", _count_lookups(use), counts
 
