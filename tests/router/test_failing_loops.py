@@ -67,13 +67,13 @@ async def redis(tmp_path):
         yield server.url, directory
 
 
-async def test_router_serves_after_an_error_in_its_duty_log(nodes, status_shows):
-    async with serving(nodes) as router:
-        with mock.patch.object(router.router.admin._duties, "track", side_effect=KeyError) as track:
+async def test_router_serves_after_an_error_in_its_duty_log(status_shows):
+    async with vllm.vllm_cluster([{}], [{}]) as router:
+        with mock.patch.object(router.cluster.router.admin._duties, "track", side_effect=KeyError) as track:
             await eventually(lambda: track.called, "the error is raised", 60)
             track.reset_mock(side_effect=True)
             await eventually(lambda: track.called, "the tracking goes on", 30)
-        assert (await router.complete()).is_success
+        assert (await router.ask()).is_success
         await status_shows(router, "the tracking of health and duties (KeyError)")
         assert "health and duties" in str((await router.http.get("/ready")).json()["warnings"])
 
@@ -119,13 +119,13 @@ async def test_status_names_another_routers_loop(redis, status_shows):
 
 @needs_redis
 @pytest.mark.slow
-async def test_fleet_serves_through_one_error_and_a_lasting_one_in_each_loop(redis, nodes, tmp_path, monkeypatch, status_shows):
+async def test_fleet_serves_through_one_error_and_a_lasting_one_in_each_loop(redis, tmp_path, monkeypatch, status_shows):
     monkeypatch.setattr(supervisor, "_MAX_PAUSE_SECONDS", 0.02)
     loops = [each for each in find_all_loops() if each.policy == "restarting" and each.module.startswith(("router", "kvstore"))]
     plants = [Plant(each, monkeypatch) for each in loops if inspect.iscoroutinefunction(each.load())]
     url, directory = redis
     (bucket := tmp_path / "bucket").mkdir()
-    async with serving(nodes, listed_in=directory) as router, contextlib.AsyncExitStack() as stack:
+    async with vllm.vllm_cluster([{}], [{}], listed_in=directory) as router, contextlib.AsyncExitStack() as stack:
         sidecars = Cluster(tmp_path, directory, stack)
         tiers = {"disk_dir": tmp_path / "disk", "disk_bytes": 16 * POOL_BYTES, "object_url": bucket.as_uri()}
         await sidecars.sidecar("a", directory=url, store_bytes=POOL_BYTES, **tiers)
@@ -141,7 +141,7 @@ async def test_fleet_serves_through_one_error_and_a_lasting_one_in_each_loop(red
             assert f"{plant.name} (PlantedError)" in supervisor.describe_failures()
             plant.is_lasting = True
             await raise_until_restarted(plant, 3)
-            assert (await router.complete()).is_success, plant.name
+            assert (await router.ask()).is_success, plant.name
             await hand_off(prefill, decode, f"r{number}")
             await status_shows(router, f"{plant.name} (PlantedError)")
             plant.is_lasting = False

@@ -71,8 +71,8 @@ class Admin:
 
 
 @contextlib.asynccontextmanager
-async def admin_api(folder, nodes=(), **options):
-    async with serving(nodes, wait_ready=bool(nodes), admin_key=KEY, **options) as router, contextlib.AsyncExitStack() as stack:
+async def admin_api(folder, **options):
+    async with serving([], wait_ready=False, admin_key=KEY, **options) as router, contextlib.AsyncExitStack() as stack:
         sidecars = Cluster(folder, router.directory, stack)
         handlers = create_grpc_handlers(router.router.admin, router.router.authenticator)
         server = await rpc.new_server([handlers, DirectoryService(router.directory).handlers()])

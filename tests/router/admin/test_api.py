@@ -21,8 +21,10 @@ from kvferry.router.admin.control.plane import ACTIONS
 from kvferry.security.credentials import install
 from tests.fakes.cluster import eventually
 from tests.router.admin.api_rig import KEY, QUERY, TOKENS, admin_api
+from tests.router.backends.reference.rig import create_pair
 from tests.support.credentials import restoring_credentials
 from tests.support.daemons import LAYOUT
+from tests.workers.reference.rig import running
 
 
 async def test_pin_and_evict_find_a_prefix_stored_with_and_without_speculative_decoding(tmp_path):
@@ -162,8 +164,10 @@ async def test_admin_api_enforces_roles_and_returns_the_right_status_codes(tmp_p
             assert await admin.fail(method, **fields) == code
 
 
-async def test_admin_api_explains_a_finished_request_and_reports_a_dead_instance(tmp_path, nodes):
-    async with admin_api(tmp_path, nodes) as admin:
+async def test_admin_api_explains_a_finished_request_and_reports_a_dead_instance(tmp_path):
+    prefill, decode = create_pair()
+    async with running(tmp_path, prefill, decode) as directory, admin_api(tmp_path, listed_in=directory) as admin:
+        await admin.router.ready()
         assert await admin.fail("DrainInstance", auth="", instance="d") == "UNAUTHENTICATED"
         response = (await admin.router.complete(max_tokens=3, cache_salt="acme")).json()
         record = (await admin("ExplainRequest", request_id=response["id"])).request
@@ -179,9 +183,8 @@ async def test_admin_api_explains_a_finished_request_and_reports_a_dead_instance
         assert all(0 <= each.start_seconds <= each.end_seconds <= record.duration_seconds for each in record.stages)
         assert record.routing.reason == "p was the only prefill candidate. d was the only decode candidate."
         assert [(each.prefill, each.decode, each.state) for each in (await admin("GetCluster")).links] == [("p", "d", "ready")]
-        [address] = [node.address for node in await admin.router.directory.nodes() if node.address.node == "d"]
-        await nodes[1].die()
-        await admin.router.directory.withdraw(address)
+        await decode.stop_worker()
+        await decode.stop_sidecar()
         events = admin("WatchEvents", after=0)
         while not (await events.read()).event.message.startswith("d is gone"):
             pass

@@ -1,59 +1,44 @@
-"""``kvferry verify`` and AuditPrompt on fake reference workers. tests/system/e2e/test_verify.py has the real engine."""
+"""``kvferry verify`` and AuditPrompt on reference workers with a mock model. tests/system/e2e/test_verify.py has a real one."""
 
 import asyncio
 from dataclasses import replace
-from unittest.mock import AsyncMock
 
 import pytest
 
 from kvferry.cli import main
-from kvferry.common.protocol.generation import Token, TokenLogprob
-from kvferry.errors import PeerUnavailableError
-from kvferry.layout import DType
 from kvferry.router.audit.logprobs import measure_difference
-from tests.fakes.cluster import eventually, serving
-from tests.fakes.verify import ADMIN_KEY, select
+from tests.fakes.cluster import eventually
+from tests.fakes.verify import ADMIN_KEY, call, select
 from tests.fakes.vllm import listening
 from tests.router.audit.audited_fleet import AuditedVllm
-
-
-@pytest.fixture(autouse=True)
-def skip_evictions(monkeypatch):
-    """Fake sidecars have no blocks to evict."""
-    monkeypatch.setattr("kvferry.cli.verify.session.Session.evict", AsyncMock())
+from tests.router.backends.reference.rig import create_pair, routing
 
 
 async def verify(router):
     return await asyncio.to_thread(main, ["verify", f"--router={router.url}", f"--admin-key={ADMIN_KEY}", select("hand-off")])
 
 
-def build_token(logprobs):
-    return Token(next(iter(logprobs)), top=tuple(TokenLogprob(*each) for each in logprobs.items()))
-
-
 @pytest.mark.parametrize(
-    ("other", "expected"),
+    ("theirs", "expected"),
     [
-        ({2: -1.0, 1: -1.001, 3: -3.0}, 0.001),
-        ({1: -1.0, 2: -1.001, 4: -3.0}, 0.0),
-        ({1: -1.0, 2: -1.5, 3: -3.0}, 0.499),
-        ({4: -1.0, 5: -1.001, 6: -3.0}, 2.0),
+        ({"b": -1.0, "a": -1.001, "c": -3.0}, 0.001),
+        ({"a": -1.0, "b": -1.001, "d": -3.0}, 0.0),
+        ({"a": -1.0, "b": -1.5, "c": -3.0}, 0.499),
+        ({"d": -1.0, "e": -1.001, "f": -3.0}, 2.0),
     ],
 )
-def test_ties_are_no_difference_but_other_tokens_are(other, expected):
-    ours = build_token({1: -1.0, 2: -1.001, 3: -3.0})
-    theirs = build_token(other)
+def test_ties_are_no_difference_but_other_tokens_are(theirs, expected):
+    ours = {"a": -1.0, "b": -1.001, "c": -3.0}
     assert measure_difference(ours, theirs) == measure_difference(theirs, ours) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(("fault", "status"), [({}, 0), ({"wrong": "hand-off"}, 1)])
-async def test_each_engine_of_a_mixed_fleet_gets_its_own_check(nodes, hub, capsys, fault, status):
-    hub.answer = ()
+async def test_each_engine_of_a_mixed_fleet_gets_its_own_check(tmp_path, capsys, fault, status):
     kept = {}
     async with (
         listening(AuditedVllm(kept)) as prefill,
         listening(AuditedVllm(kept, **fault)) as decode,
-        serving(nodes, prefill=(prefill,), decode=(decode,), admin_key=ADMIN_KEY) as router,
+        routing(tmp_path, *create_pair(), prefill=(prefill,), decode=(decode,), admin_key=ADMIN_KEY) as router,
     ):
         records = router.router.cluster.registry.records
         await eventually(lambda: sum(each.is_ready for each in records.values()) == 4, "all instances are ready")
@@ -64,23 +49,31 @@ async def test_each_engine_of_a_mixed_fleet_gets_its_own_check(nodes, hub, capsy
     assert len(rows) == 2
 
 
-async def test_failed_handoff_is_not_tested(nodes, hub, capsys):
-    hub.answer = ()
-    nodes[0].script.prefill_errors.append(PeerUnavailableError("the data port is closed"))
-    async with serving(nodes, admin_key=ADMIN_KEY) as router:
+async def test_verify_leaves_no_blocks_in_stores_whose_blocks_span_several_pages(tmp_path):
+    async with routing(tmp_path, *create_pair(block_tokens=32), admin_key=ADMIN_KEY) as router:
+        assert await verify(router) == 0
+        assert not (await asyncio.to_thread(call, router.url, "ListPrefixes"))["prefixes"]
+
+
+async def test_failed_handoff_is_not_tested(tmp_path, capsys):
+    prefill, decode = create_pair()
+    prefill.model.fail_at = [1] * 100
+    async with routing(tmp_path, prefill, decode, admin_key=ADMIN_KEY) as router:
         assert await verify(router) == 1
-    assert "not tested hand-off p → d: the data port is closed" in capsys.readouterr().out
+    assert "not tested hand-off p → d: " in capsys.readouterr().out
 
 
-async def test_16_bit_types_are_skipped_and_do_not_pass(nodes, capsys):
+async def test_16_bit_types_are_skipped_and_do_not_pass(tmp_path, capsys):
+    nodes = create_pair()
     for node in nodes:
-        node.layout = replace(node.layout, dtype=DType.BFLOAT16)
-    async with serving(nodes, admin_key=ADMIN_KEY) as router:
+        node.model.spec = replace(node.model.spec, dtype="float16")
+    async with routing(tmp_path, *nodes, admin_key=ADMIN_KEY) as router:
         assert await verify(router) == 1
-    assert "skipped    instance p: rounding in bfloat16" in capsys.readouterr().out
+    assert "skipped    instance p: rounding in float16" in capsys.readouterr().out
 
 
-async def test_requests_that_the_reference_engine_cannot_serve_are_refused(nodes):
+async def test_requests_that_the_reference_engine_cannot_serve_are_refused(tmp_path):
+    nodes = create_pair()
     pair = [{"name": "p"}, {"name": "d"}]
     changes = [
         {"instances": pair[::-1]},
@@ -91,11 +84,11 @@ async def test_requests_that_the_reference_engine_cannot_serve_are_refused(nodes
         {"interruption": "move"},
         {"abort_after_seconds": -1},
     ]
-    async with serving(nodes, admin_key=ADMIN_KEY) as router:
+    async with routing(tmp_path, *nodes, admin_key=ADMIN_KEY) as router:
         for change in changes:
             body = {"instances": pair, "token_ids": [1, 2]} | change
             response = await router.http.post(
                 "/admin/api/AuditPrompt", json=body, headers={"authorization": f"Bearer {ADMIN_KEY}"}
             )
             assert response.status_code == 400, change
-    assert not nodes[0].prefills
+    assert not nodes[0].model.chunks

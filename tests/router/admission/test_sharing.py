@@ -229,7 +229,7 @@ def test_burst_reaches_an_untimed_model_gradually(num_timed, num_earlier, limits
     pools.profile.prefill.num_samples = num_timed
     pools.profile.num_requests = num_earlier
     for _ in range(20):
-        if pools.admits(0, prompt_tokens=16):
+        if pools.admits(16):
             pools.place(Demand("m", prompt_tokens=16, engine=VLLM), Failures(), NOW, Random(0))
     assert len(pools.controller.running) == num_admitted
 

@@ -11,10 +11,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from kvferry.types import Role
 from tests.fakes import https
-from tests.fakes.cluster import FakeCluster, serving
-from tests.fakes.node import FakeNode, Hub
+from tests.fakes.cluster import FakeCluster
+from tests.router.backends.reference.rig import create_pair, routing
 
 COMPLETION: dict[str, Any] = {"model": "tiny", "prompt": "the fox"}
 CHAT: dict[str, Any] = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
@@ -132,10 +131,9 @@ TOO_LONG: list[tuple[str, dict[str, Any], str]] = [
 
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module")
-async def cluster(model_dir: Path) -> AsyncIterator[FakeCluster]:
-    nodes = [FakeNode("p", Role.PREFILL, model_dir, Hub()), FakeNode("d", Role.DECODE, model_dir, Hub())]
-    nodes[1]._hub = nodes[0]._hub
-    async with serving(nodes, max_body_bytes=2 << 20) as cluster:
+async def cluster(model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[FakeCluster]:
+    nodes = create_pair(context=128, model_dir=model_dir)
+    async with routing(tmp_path_factory.mktemp("fleet"), *nodes, max_body_bytes=2 << 20) as cluster:
         yield cluster
 
 
@@ -243,7 +241,7 @@ async def test_body_that_is_not_a_request_gets_400(cluster: FakeCluster, raw: by
 async def test_unknown_model_gets_404(cluster: FakeCluster) -> None:
     message = check(await cluster.complete(model="gpt-9"), 404, "model", "model_not_found")
     assert "gpt-9" in message
-    assert "tiny" in message
+    assert "/v1/models" in message
 
 
 async def test_single_model_can_be_retrieved_by_name(cluster: FakeCluster) -> None:

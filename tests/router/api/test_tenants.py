@@ -2,12 +2,14 @@
 
 import asyncio
 import itertools
+from unittest import mock
 
 import pytest
 
 from kvferry.keys import get_tenant
-from tests.fakes.cluster import eventually, serving
+from tests.fakes.cluster import eventually
 from tests.fakes.vllm import REQUEST, concurrent_cluster, vllm_cluster
+from tests.router.backends.reference.rig import create_pair, routing
 
 HEADER = "x-kvferry-namespace"
 # Includes pairs that would collide if the two values were concatenated, with or without a separator.
@@ -20,12 +22,17 @@ async def send(http, namespace, salt, model, **fields):
 
 
 @pytest.fixture(params=["reference", "vllm"])
-async def namespace_at_engines(request, nodes):
+async def namespace_at_engines(request, tmp_path):
     """Sends a request and returns the namespace that both its prefill and its decode instance received."""
+    prefill, decode = nodes = create_pair()
 
     async def on_reference(namespace, salt, **fields):
-        (await send(router.http, namespace, salt, "tiny", max_tokens=2, **fields)).raise_for_status()
-        [seen] = {nodes[0].prefills[-1].namespace, nodes[1].opened[-1].namespace, nodes[1].decodes[-1].namespace}
+        with (
+            mock.patch.object(prefill.instance, "prefill", wraps=prefill.instance.prefill) as prefilled,
+            mock.patch.object(decode.instance, "generate", wraps=decode.instance.generate) as generated,
+        ):
+            (await send(router.http, namespace, salt, "tiny", max_tokens=2, **fields)).raise_for_status()
+        [seen] = {each.call_args.args[0].namespace for each in (prefilled, generated)}
         return seen
 
     async def on_vllm(namespace, salt, **fields):
@@ -34,7 +41,7 @@ async def namespace_at_engines(request, nodes):
         assert first == second
         return first or ""
 
-    async with serving(nodes) if request.param == "reference" else vllm_cluster() as router:
+    async with routing(tmp_path, *nodes) if request.param == "reference" else vllm_cluster() as router:
         yield on_reference if request.param == "reference" else on_vllm
 
 
@@ -96,8 +103,8 @@ async def test_the_namespace_reaches_vllm_on_every_path(path):
         servers[0].kept.clear()
 
 
-async def test_invalid_tenants_are_refused(nodes):
-    async with serving(nodes) as reference, vllm_cluster() as vllm:
+async def test_invalid_tenants_are_refused(tmp_path):
+    async with routing(tmp_path, *create_pair()) as reference, vllm_cluster() as vllm:
         for http, model in ((reference.http, "tiny"), (vllm.http, "m")):
             for salt in ("", 5, ["a"]):
                 response = await send(http, "acme", salt, model)

@@ -2,29 +2,44 @@
 
 import asyncio
 import contextlib
+import time
 
 import pytest
 
 from kvferry.types import Role
-from tests.fakes.cluster import eventually, serving, stream_events
-from tests.fakes.node import FakeNode
+from tests.fakes.cluster import eventually, stream_events
+from tests.fakes.sidecar import fake_sidecar
 from tests.fakes.vllm import vllm_cluster
+from tests.router.backends.reference.rig import routing
+from tests.workers.reference.rig import Node, ScriptedModel
+
+
+class SlowModel(ScriptedModel):
+    step_seconds = 0.0
+
+    def forward(self, kv, chunks, after_layer):
+        end = time.monotonic() + self.step_seconds
+        while time.monotonic() < end:
+            after_layer()  # This ends a step that has been abandoned.
+            time.sleep(0.01)
+        return super().forward(kv, chunks, after_layer)
 
 
 class Reference:
-    def __init__(self, nodes):
-        self.nodes = nodes
-        self.labels = [node.address.node for node in nodes]
+    def __init__(self, folder):
+        self.folder = folder
+        self.nodes = Node("p", Role.PREFILL, SlowModel()), Node("d", Role.DECODE, SlowModel())
+        self.labels = [node.name for node in self.nodes]
 
     def start(self, **options):
-        return serving(self.nodes, **options)
+        return routing(self.folder, *self.nodes, **options)
 
     def delay(self, prefill=0.0, token=0.0):
-        self.nodes[0].script.prefill_seconds = prefill
-        self.nodes[1].script.decode_seconds = token
+        self.nodes[0].model.step_seconds = prefill
+        self.nodes[1].model.step_seconds = token
 
     def is_busy(self):
-        return any(node.busy for node in self.nodes)
+        return not all(node.is_idle for node in self.nodes)
 
 
 class Vllm:
@@ -44,8 +59,8 @@ class Vllm:
 
 
 @pytest.fixture(params=["reference", "vllm"])
-def backend(request, nodes):
-    return Reference(nodes) if request.param == "reference" else Vllm()
+def backend(request, tmp_path):
+    return Reference(tmp_path) if request.param == "reference" else Vllm()
 
 
 async def test_response_names_its_instances_and_metrics_count_the_request_and_its_tokens(backend):
@@ -62,12 +77,10 @@ async def test_response_names_its_instances_and_metrics_count_the_request_and_it
     assert 'kvferry_nodes{role="decode",state="ready"} 1.0' in metrics
 
 
-async def test_ready_endpoint_lists_instances_and_admin_endpoint_also_lists_sidecars(backend, model_dir, hub):
-    store = FakeNode("store", Role.STORE, model_dir, hub)
-    async with backend.start() as cluster, contextlib.AsyncExitStack() as stack:
-        await store.start(cluster.directory)
-        stack.push_async_callback(store.die)
-        await eventually(lambda: store.info in cluster.router.cluster.registry.nodes(), "the store is listed")
+async def test_ready_endpoint_lists_instances_and_admin_endpoint_also_lists_sidecars(backend):
+    async with backend.start() as cluster, fake_sidecar("store", Role.STORE) as store:
+        await cluster.directory.announce(store, 600)
+        await eventually(lambda: store in cluster.router.cluster.registry.nodes(), "the store is listed")
         state, ready = [(await cluster.http.get(path)).json() for path in ("/admin/state.json", "/ready")]
         assert (await cluster.http.get("/admin/", follow_redirects=True)).status_code == 200
     assert (ready["ready"], ready["whole"], ready["directory_only"]) == (True, True, False)

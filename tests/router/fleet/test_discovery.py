@@ -1,6 +1,7 @@
 """vLLM instances that sidecars announce, and exact prefix routing from KV stores and KV events."""
 
 import asyncio
+import contextlib
 import os
 import re
 import sys
@@ -19,11 +20,13 @@ from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.api.keys import KeyRole, Principal
 from kvferry.router.fleet.listings import Listings
+from kvferry.types import Role
 from tests.fakes import https
-from tests.fakes.cluster import eventually
-from tests.fakes.discovery import PROMPT, route
+from tests.fakes.cluster import eventually, serving
+from tests.fakes.discovery import PROMPT, Fleet, route
 from tests.fakes.sidecar import FINGERPRINT
 from tests.fakes.vllm import ANSWER, FakeVllm, vllm_cluster
+from tests.workers.reference.rig import Node, running
 
 
 @pytest.fixture(autouse=True)
@@ -185,15 +188,16 @@ async def test_departed_instances_are_forgotten_without_further_announcements(fl
     await eventually(lambda: not fleet.cluster.router.backend.vllm.monitors, "the monitor is released")
 
 
-async def test_one_router_serves_models_on_both_vllm_and_the_reference_engine(fleet):
-    await fleet.start_node("b", fleet.cluster.directory)
-    await fleet.cluster.ready()
-    assert (await fleet.ask("responses")).status_code == 404
-    await fleet.add("p", "d")
-    assert [card["id"] for card in (await fleet.http.get("/v1/models")).json()["data"]] == ["tiny", "m"]
-    assert await route(fleet) == {"p"}
-    assert await route(fleet, model="tiny", min_tokens=0) == {"b"}
-    assert (await fleet.ask(model="other")).status_code == 404
+async def test_one_router_serves_models_on_both_vllm_and_the_reference_engine(tmp_path):
+    async with contextlib.AsyncExitStack() as stack:
+        directory = await stack.enter_async_context(running(tmp_path, Node("b", Role.BOTH)))
+        fleet = Fleet(await stack.enter_async_context(serving([], listed_in=directory)), stack)
+        assert (await fleet.ask("responses")).status_code == 404
+        await fleet.add("p", "d")
+        assert {card["id"] for card in (await fleet.http.get("/v1/models")).json()["data"]} == {"tiny", "m"}
+        assert await route(fleet) == {"p"}
+        assert await route(fleet, model="tiny", min_tokens=0) == {"b"}
+        assert (await fleet.ask(model="other")).status_code == 404
 
 
 async def test_a_prompt_goes_to_the_instance_whose_store_has_it(fleet):

@@ -11,11 +11,12 @@ import httpx
 import pytest
 
 from kvferry.bench.router.engine import build_announcement
+from kvferry.errors import PeerUnavailableError, Where
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.proto.codec import api, rpc
+from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http import session as sessions
 from kvferry.types import Role
-from tests.fakes.cluster import eventually, serving
+from tests.fakes.cluster import eventually
 from tests.fakes.freezing import frozen
 from tests.fakes.vllm import ANSWER, REQUEST, FakeVllm, free_port, listening, vllm_cluster
 
@@ -47,19 +48,20 @@ async def test_router_event_loop_stall_during_a_request_upload_does_not_trigger_
         assert (response.status_code, response.json().get("text")) == (200, ANSWER)
 
 
-async def test_a_grpc_deadline_that_passes_during_a_router_stall_is_retried_without_blame(nodes, monkeypatch, caplog):
-    async with serving(nodes) as cluster:
-        call = rpc.call
-        stalls = [1.5]
+async def test_connection_that_is_lost_during_a_router_stall_is_retried_without_blame(monkeypatch, caplog):
+    open_response = Client.open
+    stalls = [1.5]
 
-        def stall_before_grant(channel, method, request, timeout, peer):
-            if method is api.OPEN_GRANT and stalls:
-                block_loop(stalls.pop())
-                timeout = 0.5
-            return call(channel, method, request, timeout, peer)
+    async def stall_once(client, path, *arguments, **options):
+        if path == "/v1/completions" and stalls:
+            block_loop(stalls.pop())
+            await asyncio.sleep(0.01)
+            raise PeerUnavailableError("the instance failed", where=Where(peer=client.name))
+        return await open_response(client, path, *arguments, **options)
 
-        monkeypatch.setattr(rpc, "call", stall_before_grant)
-        assert (await cluster.complete()).status_code == 200
+    async with vllm_cluster([{}], [{}]) as router:
+        monkeypatch.setattr(Client, "open", stall_once)
+        assert (await router.ask()).status_code == 200
     assert "the router stalled during" in caplog.text
     assert "suspect" not in caplog.text
 

@@ -13,6 +13,7 @@ from tests.fakes.cluster import eventually, serving
 from tests.fakes.sglang import FakeSglang
 from tests.fakes.sidecar import FINGERPRINT, fake_sidecar
 from tests.fakes.vllm import ANSWER, REQUEST, FakeVllm
+from tests.router.backends.reference.rig import create_pair, routing
 
 # By the name in the error: the fields of an SGLang server's information, and the options of its sidecar's announcement.
 DIFFERENCES = {
@@ -128,8 +129,8 @@ async def test_vllm_decode_instance_prefills_locally_if_no_compatible_prefill_de
     assert f"incompatible: {setting}: " in (await fleet.cluster.http.get("/ready")).json()["why"]
 
 
-async def test_refusal_names_the_field_in_which_the_reference_workers_differ(model_dir, hub):
-    nodes = [FakeNode("p", Role.PREFILL, model_dir, hub), FakeNode("d", Role.DECODE, model_dir, hub, layers=3)]
-    async with serving(nodes, wait_ready=False) as cluster:
-        await eventually(cluster.router.cluster.registry.incompatible, "both are listed")
+async def test_refusal_names_the_field_in_which_the_reference_workers_differ(tmp_path):
+    prefill, decode = create_pair()
+    decode.model.spec = replace(decode.model.spec, layers=4)
+    async with routing(tmp_path, prefill, decode) as cluster:
         assert_refused(await cluster.complete(), "layers")

@@ -7,9 +7,7 @@ from functools import partial
 import pytest
 
 from kvferry.router.app import Router
-from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
-from tests.fakes.node import FakeNode
 from tests.router.fleet.pods import ask
 
 
@@ -49,19 +47,13 @@ async def test_requests_wait_for_the_instances_of_their_own_model(pods, new_dire
         assert (await request).status_code == 200
 
 
-async def test_requests_wait_for_the_first_probe_of_reference_workers(model_dir, hub, new_directory):
-    nodes = [FakeNode("p", Role.PREFILL, model_dir, hub), FakeNode("d", Role.DECODE, model_dir, hub)]
-    async with serving([], wait_ready=False) as router:
-        models = asyncio.create_task(router.http.get("/v1/models"))
-        request = await send(router, "tiny")
-        try:
-            for node in nodes:
-                await node.start(router.directory)
-            assert (await request).status_code == 200
-            assert [each["id"] for each in (await models).json()["data"]] == ["tiny"]
-        finally:
-            for node in nodes:
-                await node.die()
+async def test_model_list_waits_for_the_first_instances(pods, new_directory):
+    router = await pods.start_router()
+    models = asyncio.create_task(router.http.get("/v1/models"))
+    request = await send(router, "a")
+    await pods.start("a")
+    assert (await request).status_code == 200
+    assert [each["id"] for each in (await models).json()["data"]] == ["a"]
 
 
 async def test_wait_ends_if_no_sidecar_announces_itself(new_directory):
