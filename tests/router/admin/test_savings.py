@@ -14,7 +14,7 @@ def test_savings_count_each_hit_once_even_if_the_prefill_estimate_changes(run_se
     num_hit = 0
     status = Fake(info=Fake(address="a"), disk=Fake(restored=0), reads=[], objects=None, reuse=None, namespaces=[])
     status.predicted_hit_ratios = []
-    member = Fake(is_follower=False, error="", model="m", worker=None, engines=[0], block_tokens=16)
+    member = Fake(is_follower=False, is_reference=False, error="", model="m", worker=None, engines=[0], block_tokens=16)
     member.stores = {0: [Fake(status=status)]}
     for step in range(1, 100):
         num_hit += rng.choice((0, 1600))
