@@ -36,6 +36,10 @@ _SUPPORTED_FIELDS = ("instances", "token_ids", "model", "tenant", "abort_after_s
 _MIN_DTYPE_BYTES = 4
 
 
+class _CheckRequest(ReferenceRequest):
+    max_attempts = 1  # A retry would hide a failed hand-off.
+
+
 class ReferenceChecks:
     """Keeps no state between calls."""
 
@@ -117,7 +121,7 @@ class ReferenceChecks:
     async def _hand_off(self, pair: Pair, body: Mapping[str, Any]) -> tuple[dict[str, float], HandoffReport | None]:
         now = self._backend.clock.now()
         call = Call(_PATH, _HEADERS, body, 0, audit=Mark("", {}, only=pair))
-        request = ReferenceRequest("verify", call, self._backend, now, now + CALL_SECONDS, CALL_SECONDS)
+        request = _CheckRequest("verify", call, self._backend, now, now + CALL_SECONDS, CALL_SECONDS)
         output = b"".join([piece async for piece in request.run.pieces()])
         return _read_logprobs(output), request.run.handoff_report
 

@@ -57,7 +57,7 @@ async def test_verify_leaves_no_blocks_in_stores_whose_blocks_span_several_pages
 
 async def test_failed_handoff_is_not_tested(tmp_path, capsys):
     prefill, decode = create_pair()
-    prefill.model.fail_at = [1] * 100
+    prefill.model.fail_at = [1]
     async with routing(tmp_path, prefill, decode, admin_key=ADMIN_KEY) as router:
         assert await verify(router) == 1
     assert "not tested hand-off p → d: " in capsys.readouterr().out
