@@ -72,7 +72,7 @@ async def test_blocks_command_lists_held_blocks_with_their_request_and_filters_b
         router = f"--router={world.cluster.url}"
         answers = [json.loads(await run_blocks(capsys, "--held", "--json", way)) for way in (control, router)]
         for (node,) in answers:
-            assert node["node"] == "n0"
+            assert node["node"] == "n0.store0"
             prefill, decode = sorted(node["held"], key=lambda held: held["request"])
             assert (prefill["request"], prefill["stage"], prefill["remaining_seconds"]) == ("r1", "prefill", None)
             assert numbers(prefill) == set(world.prefilled)
@@ -159,7 +159,8 @@ async def test_options_accept_ordinary_spellings(tmp_path, capsys):
                 [*flags, "--json", "list", "--most=1k"],
             ):
                 (node,) = json.loads(await run_blocks(capsys, *arguments))
-                assert (node["node"], node["error"], "prompts" in node) == ("n0", None, "list" in arguments)
+                name = "n0" if "list" in arguments else "n0.store0"  # Prompts are listed by instance, and blocks by pool.
+                assert (node["node"], node["error"], "prompts" in node) == (name, None, "list" in arguments)
         assert "r2" in await run_blocks(capsys, "--router", url, "--request", " r2 ")
         assert "No held blocks" in await run_blocks(capsys, "--router", url, "--request", "list")
 
