@@ -73,7 +73,7 @@ async def test_reference_engine_loads_all_blocks_that_it_stored_in_the_latest_re
     kv = np.zeros((*expected.shape[:2], len(sequence.blocks), PAGE_TOKENS, *expected.shape[3:]), np.int32)
     tiers = {"disk_dir": tmp_path / "disk", "disk_bytes": golden.NUM_BLOCKS * 4160, "object_url": f"file://{tmp_path}/objects"}
     async with serve(DaemonConfig(node="n", socket_dir=tmp_path / "n", pool_bytes=64 << 10, **tiers)):
-        store = PrefixStore(spec, layout.block_tokens, tmp_path / "n")
+        store = PrefixStore(SimpleNamespace(name=worker.model, spec=spec), layout.block_tokens, tmp_path / "n")
         await store.open()
 
         async def is_hit():
