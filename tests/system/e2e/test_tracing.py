@@ -36,7 +36,8 @@ def test_one_trace_covers_the_router_the_engines_and_the_sidecars(tmp_path):
             response = complete(traceparent(SAMPLED)).raise_for_status()
             complete(traceparent(UNSAMPLED, "00")).raise_for_status()
             malformed = complete({"traceparent": "00-nonsense"}).raise_for_status()
-            assert complete(traceparent(REJECTED), model=PROMPT).status_code == 404
+            # The error quotes this name, which is too long for the access log.
+            assert complete(traceparent(REJECTED), model=PROMPT * 3).status_code == 404
             wait_until(lambda: receiver.list_chains(REJECTED) and receiver.list_chains(SAMPLED).keys() >= CHAINS, 30, "spans")
 
     chains = receiver.list_chains(SAMPLED)

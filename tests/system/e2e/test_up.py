@@ -206,7 +206,7 @@ def test_drained_node_finishes_migrates_its_blocks_and_restarts(tmp_path: Path) 
         (outcome,) = json.loads(done.stdout)
         assert (outcome["cut_off"], outcome["error"]) == (0, None)
         assert outcome["handed_over"] > 0, outcome
-        assert outcome["successor"] == f"prefill-1@{before['prefill-1'][:8]}"
+        assert outcome["successor"] == f"prefill-1.store0@{before['prefill-1'][:8]}"
         assert {status for answers in asking for status in answers.result()} == {200}
         wait_until(lambda: "prefill-0-daemon ended (status 0)" in _output(cluster), 60, cluster.output)
 

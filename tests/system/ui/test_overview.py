@@ -33,12 +33,17 @@ def test_first_screen_shows_health_savings_and_predictions(browser, cluster, tmp
         expect(ui.page.get_by_label("Summary")).to_contain_text(re.compile(r"Healthy.*Nothing"))
         expect(ui.page.get_by_label("Savings")).to_contain_text(re.compile(r"\d%.*saved[\d.]+ [µm]?s"))
         expect(ui.row("Saved by caches", "Host memory")).to_contain_text(re.compile(rf"%{num_saved:,}[\d.]+ [µm]?s"))
-        expect(ui.row("Lost to misses", Cause.NEW_CONTENT.description)).to_contain_text(re.compile(r"^new content.*%\d"))
         ui.click("All store lookups")
         expect(ui.row("Lost to misses", "never stored")).to_contain_text(re.compile(r"\d [µm]?s"))
         expect(ui.panel("Would more memory pay?").get_by_role("img")).to_contain_text(re.compile(r"%.*0.5.*now.*iB2"))
         assert 'kvferry_fleet_predicted_hit_ratio{size_factor="2"}' in metrics
         ui.page.screenshot(path=tmp_path / "overview.png", full_page=True)
+
+
+def test_overview_shows_the_cause_of_a_real_miss(ui, cluster):
+    cluster.store("new to the cluster", 3)
+    ui.show("Overview")
+    expect(ui.row("Lost to misses", Cause.NEW_CONTENT.description)).to_contain_text(re.compile(r"^new content.*%[1-9]"))
 
 
 def test_every_cause_of_a_miss_is_named_and_explained(ui, cluster, tmp_path):
