@@ -28,7 +28,7 @@ def make_prompt(topic, num_blocks):
 class Cluster(ClusterProcess):
     def store(self, topic, num_blocks, **fields):
         prompt = make_prompt(topic, num_blocks)
-        request_id = self.complete(prompt=prompt, max_tokens=2, **fields).raise_for_status().json()["id"]
+        request_id = self.complete(prompt=prompt, max_tokens=2, **fields).raise_for_status().headers["x-request-id"]
 
         def find_sources():
             return [each["source"] for each in self.state()["handoffs"] if each["request"].startswith(request_id)]

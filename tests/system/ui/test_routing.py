@@ -17,7 +17,7 @@ def test_request_details_show_the_predicted_ttft_and_the_routing_options_conside
         open_dashboard(browser, cluster.url) as ui,
     ):
         cluster.store("joint", 6)
-        stored = cluster.store("joint", 8)
+        stored = cluster.store("joint", 8, stream=True)  # The router sees the first token only in a stream.
         ui.show("Requests")
         ui.page.get_by_role("link", name=stored.request_id).click()
         details = ui.panel("Request details")
