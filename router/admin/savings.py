@@ -6,7 +6,7 @@ The savings come from the counters of engines and sidecars, so they include the 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from kvferry.common.metrics import Metrics
@@ -47,11 +47,17 @@ _STORE_CAUSES = {
     MissReason.PEER_UNREACHABLE.value: "The peer that had the prefix was unreachable.",
 }
 
+FindTotals = Callable[[str], PromptTotals | None]
+
 
 class Savings:
-    """Totals that only grow, although instances and routers restart. Tokens are priced once their model has been timed."""
+    """Totals that only grow, although instances and routers restart. Tokens are priced once their model has been timed.
 
-    def __init__(self, metrics: Metrics, shared: SharedState | None = None) -> None:
+    ``find_totals`` returns the counters of an instance whose engine has no cache of its own.
+    """
+
+    def __init__(self, metrics: Metrics, shared: SharedState | None = None, find_totals: FindTotals = lambda _: None) -> None:
+        self._find_totals = find_totals
         self._metrics = metrics
         self._shared = shared or SharedState()
         self._ledgers = self._shared.add_topic("savings", TokenLedger, _RETENTION_SECONDS, 1)
@@ -79,7 +85,7 @@ class Savings:
         """Take the counters of some instances, for :meth:`add_readings`."""
         for member in filter(_is_counted, members):
             model = member.model
-            for reporter, totals in _read_totals(member):
+            for reporter, totals in _read_totals(member, self._find_totals):
                 counts = {(SAVED, source): count for source, count in totals.saved.items() if count}
                 counts[PROMPT, ""] = totals.num_tokens
                 time = 0.0 if totals.read_at is None else self._shared.to_fleet_time(totals.read_at)
@@ -201,17 +207,13 @@ def _list_first_stores(member: Member) -> Iterator[tuple[str, NodeStatus]]:
                 yield str(pool.status.info.address), pool.status
 
 
-def _read_totals(member: Member) -> Iterator[tuple[str, PromptTotals]]:
+def _read_totals(member: Member, find_totals: FindTotals) -> Iterator[tuple[str, PromptTotals]]:
     """Yield the engine's counters or, if it has none, those of its stores, which cannot tell what the engine had cached."""
     cache = member.cache
     size = member.block_tokens
-    if cache is not None and cache.totals is not None:
-        yield cache.totals.reporter, _split_stored(cache.totals, member)
-    elif member.is_reference:  # It reads its store as a client does, which only the tenants' counters show.
-        for address, status in _list_first_stores(member):
-            num_tokens = size * sum(map(_count_lookups, status.namespaces))
-            num_found = size * sum(use.found for use in status.namespaces)
-            yield address, _split_stored(PromptTotals("", num_tokens, {}, 0.0, num_found), member)
+    totals = find_totals(member.name) if cache is None else cache.totals
+    if totals is not None:
+        yield totals.reporter, _split_stored(totals, member)
     elif cache is None or cache.lacks_totals:
         for address, status in _list_first_stores(member):
             if (reuse := status.reuse) and reuse.num_blocks and size:

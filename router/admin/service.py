@@ -226,7 +226,7 @@ class AdminService:
             shared=cluster.shared,
         )
         self._slow_paths = SlowPathReader(cluster.metrics, backend.vllm.monitors)
-        self._savings = Savings(cluster.metrics, cluster.shared)
+        self._savings = Savings(cluster.metrics, cluster.shared, backend.reference.find_totals)
         self._miss_ledgers = backend.vllm.misses, backend.sglang.misses, backend.reference.misses
         self._histories = HistoryWatch(backend.vllm), HistoryWatch(backend.sglang)
         self._indexes = backend.vllm.prefixes.index, backend.sglang.prefixes.index, backend.reference.prefixes.index

@@ -154,9 +154,7 @@ class Clients:
         if others:
             Violation(f"{request.name} ended twice: {request.errors}")
         # A router cannot tell a request that has crashed two workers from one that happened to be there when they were killed.
-        # It also takes SIGTERM for a crash, and a connection that breaks during a health check.
-        faults = self._world.plan.faults
-        is_suspected = (faults.kills or faults.sigterms or faults.resets) and "may have crashed" in error["message"]
+        is_suspected = self._world.plan.faults.kills and "may have crashed" in error["message"]
         if must_succeed or (error["code"] in _NEVER_EXPECTED and not is_suspected):
             Violation(f"{request.name} failed: {error}")
         if "stage=" not in error["message"]:

@@ -34,6 +34,7 @@ class Engine:
 
     Attributes:
         kv: The cache, ``[layers, 2, num_blocks, PAGE_TOKENS, heads, head_dim]``. A page gets memory when it is first written.
+        prefill_seconds: The time of the steps that had a prefill. They computed ``num_timed_tokens``.
     """
 
     def __init__(self, model: Model, scheduler: Scheduler) -> None:
@@ -43,6 +44,8 @@ class Engine:
         self.model = model
         self.scheduler = scheduler
         self.num_steps = 0
+        self.num_timed_tokens = 0
+        self.prefill_seconds = 0.0
         self._outputs: dict[Sequence, asyncio.Queue[_Output]] = {}
         self._steps: dict[Sequence, asyncio.Future[None]] = {}  # The step in progress, for each sequence in it.
         self._changed = asyncio.Event()
@@ -99,6 +102,8 @@ class Engine:
             if not any(sequence in self._outputs for sequence in batch):
                 raise _AbandonedStepError
 
+        now = asyncio.get_running_loop().time
+        started = now()
         try:
             outputs = await run_blocking(partial(self.model.forward, self.kv, list(batch.values()), require_wanted))
         except _AbandonedStepError:
@@ -106,6 +111,10 @@ class Engine:
         except Exception as error:  # The sequences of other steps may be unaffected.
             log.exception("an engine step failed")
             outputs = [InternalError("an engine step failed", why=repr(error)) for _ in batch]
+        num_tokens = sum(len(chunk.token_ids) for chunk in batch.values())
+        if num_tokens > len(batch):
+            self.num_timed_tokens += num_tokens
+            self.prefill_seconds += now() - started
         for (sequence, chunk), output in zip(batch.items(), outputs, strict=True):
             if sequence in self._outputs:
                 self._advance(sequence, chunk, output)

@@ -36,6 +36,8 @@ class Instance:
     def __init__(self, engine: Engine, cache: PagedCache, store: PrefixStore) -> None:
         self.engine = engine
         self.cache = cache
+        self.num_prompt_tokens = 0
+        self.num_cached_tokens = 0
         self._store = store
 
     async def prefill(self, job: Job, order: Order) -> None:
@@ -89,6 +91,9 @@ class Instance:
     async def _load(self, job: Job, order: Order, sequence: Sequence) -> None:
         sequence.num_computed = await self._store.load(self.engine.kv, sequence, job.namespace, order.attempt)
         job.num_cached = min(sequence.num_computed, len(job.prompt))
+        if not order.is_resumed:
+            self.num_prompt_tokens += len(job.prompt)
+            self.num_cached_tokens += job.num_cached
 
     async def _receive(self, job: Job, order: Order, sequence: Sequence) -> None:
         incoming = self.cache.receive(order.attempt, sequence.blocks, order.source)

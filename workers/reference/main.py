@@ -35,8 +35,8 @@ from kvferry.workers.reference.store import FOREVER_SECONDS, PrefixStore
 
 log = logging.getLogger(__name__)
 
-# Open requests get this long after SIGTERM. The router then continues them on another instance.
-_STOP_SECONDS = 0.5
+# The router continues the requests that are still open on another instance. To aiohttp, 0 means no limit.
+_STOP_SECONDS = 0.1
 # Only the end of its connection ends a request that waits, so TCP must notice within a minute that a router's host is gone.
 _KEEPALIVE_SECONDS = 5
 _STORE_SIZE_HINT = "In `kvferry up`, and on a sidecar without --store-bytes, --pool-bytes sizes the store."
@@ -115,11 +115,13 @@ async def serve(config: WorkerConfig, model: Model, model_dir: Path) -> AsyncIte
         steps = asyncio.create_task(engine.run())
         stack.callback(steps.cancel)
         instance = Instance(engine, cache, store)
-        application = Server(instance, text, context).create_application(has_tls=credentials is not None)
+        server = Server(instance, text, context)
+        application = server.create_application(has_tls=credentials is not None)
         runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=_STOP_SECONDS)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
         await web.SockSite(runner, listener, ssl_context=create_tls_context(credentials) if credentials else None).start()
+        stack.push_async_callback(server.leave)
         log.info("serving on %s: %s", url, logs.shown(cache_tokens=num_blocks * PAGE_TOKENS, context=context))
         yield instance
 

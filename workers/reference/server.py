@@ -8,7 +8,7 @@ import secrets
 import ssl
 import time
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,7 @@ from kvferry.common import tracing
 from kvferry.common.protocol.generation import HANDOFF_FAILED, FinishReason, Health, SamplingParams, Token
 from kvferry.common.protocol.hit_counts import HITS_HEADER, HitCount
 from kvferry.common.protocol.http_errors import HTTP, error_body, error_headers
+from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
 from kvferry.common.tokenizer import ModelText
 from kvferry.errors import ContextLengthError, KvferryError, Reason, UnknownModelError
 from kvferry.security import CredentialSource, PeerRole
@@ -34,6 +35,7 @@ log = logging.getLogger(__name__)
 
 # Prompt tokens that prime the detokenizer for a completion. Some decoders drop the leading space of the first token they see.
 _NUM_CONTEXT_TOKENS = 4
+_LEAVING_SECONDS = 3.0  # Longer than the interval of a router's health checks.
 # The router passes on an error with one of these reasons. After any other, it tries again.
 _FINAL_REASONS = (Reason.INVALID_REQUEST, Reason.CONTEXT_LENGTH, Reason.UNKNOWN_MODEL, Reason.PERMISSION_DENIED, Reason.INTERNAL)
 
@@ -60,6 +62,16 @@ class Server:
         self._model = instance.engine.model
         self._text = text
         self._context = context
+        self._is_leaving = False
+        self._requests: set[asyncio.Task[Any]] = set()
+
+    async def leave(self) -> None:
+        """Announce the shutdown, and wait until the open requests have ended, or all routers know that it is no crash."""
+        self._is_leaving = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LEAVING_SECONDS):
+                while self._requests:
+                    await asyncio.wait(self._requests)
 
     def create_application(self, *, has_tls: bool) -> web.Application:
         middlewares = [_report_errors, _require_router] if has_tls else [_report_errors]
@@ -76,6 +88,9 @@ class Server:
         return application
 
     async def _complete(self, schema: type[ChatBody | CompletionBody], request: web.Request) -> web.StreamResponse:
+        if task := asyncio.current_task():  # aiohttp runs each request in a task of its own.
+            self._requests.add(task)
+            task.add_done_callback(self._requests.remove)
         with tracing.start_server(f"POST {request.path}", request.headers, {}):
             body = await asyncio.to_thread(parse_body, schema, await request.read())
             order = body.kvferry
@@ -131,8 +146,11 @@ class Server:
             num_blocks=scheduler.num_blocks,
             block_tokens=self._model.spec.block_tokens,
             usage=scheduler.usage,
+            num_prompt_tokens=self._instance.num_prompt_tokens,
+            num_cached_tokens=self._instance.num_cached_tokens,
+            token_seconds=engine.prefill_seconds / max(1, engine.num_timed_tokens),
         )
-        return _respond(health)
+        return _respond(health, headers={FEATURES_HEADER: Feature.LEAVING} if self._is_leaving else None)
 
     async def _encode(self, body: ChatBody | CompletionBody) -> tuple[int, ...]:
         if body.model != self._model.name:

@@ -92,7 +92,7 @@ async def _time_join(router: Router, url: str, number: int) -> float:
     before = time.process_time()
     await cluster.directory.announce(node, _TTL_SECONDS)
     cluster.apply_listing(await cluster.directory.nodes(), router.backend)
-    for pair in cluster.registry.take_due(-math.inf, 1):  # Only first probes are due that early.
+    for pair in cluster.registry.take_due(-math.inf):  # Only first probes are due that early.
         cluster.registry.record_probe(pair, await router.backend.probe(pair), cluster.clock.now())
     seconds = time.process_time() - before
     if not cluster.registry.records[f"{url}/{number}"].is_ready:

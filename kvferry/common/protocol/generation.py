@@ -49,6 +49,8 @@ class Health(msgspec.Struct):
         source: The address of the instance's cache for hand-offs, or "" while it has no sidecar.
         num_running: The sequences that have blocks.
         usage: The fraction of its ``num_blocks`` that they hold.
+        num_cached_tokens: Those of the ``num_prompt_tokens`` since its start that came from the store.
+        token_seconds: Its prefill time per token, or 0 if unknown.
     """
 
     source: str = ""
@@ -60,6 +62,9 @@ class Health(msgspec.Struct):
     num_blocks: int = 0
     block_tokens: int = 0
     usage: float = 0.0
+    num_prompt_tokens: int = 0
+    num_cached_tokens: int = 0
+    token_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.router.backends.reference.monitor import Monitor
 from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import Pair
 from kvferry.types import Role
 
@@ -60,6 +61,10 @@ class ReferenceBackend(ProxyBackend[Monitor]):
         workers = [node.engine.worker for node in nodes if node and node.engine]
         models = {each.model for each in workers if names_directory(name, each.model_dir)}
         return models.pop() if len(models) == 1 else name
+
+    def find_totals(self, label: str) -> PromptTotals | None:
+        """Return the counters of the instance with that label, if it is one of this engine's."""
+        return next((each.cache.totals for each in self.monitors.values() if each.instance.label == label), None)
 
     def _forget(self, name: str) -> None:
         super()._forget(name)

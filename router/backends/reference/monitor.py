@@ -8,12 +8,14 @@ import msgspec
 
 from kvferry.clock import Clock
 from kvferry.common.protocol.generation import REFERENCE, Health
-from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError, Where
+from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.client import Client, quote_response
+from kvferry.router.backends.proxy.http.session import is_connection_refused
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import HungError
 from kvferry.router.fleet.catalog import Catalog
+from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.scheduler import Scheduler
@@ -53,21 +55,21 @@ class Monitor(ProxyMonitor):
             error = HungError("the health check timed out", where=where)
             self._report_stall(self.client.name, error)
             raise error from None
-        except OverloadedError:
-            raise
-        except KvferryError:
-            self.reset_at = self._clock.now()
+        except KvferryError as error:
+            if is_connection_refused(error):
+                self.reset_at = self._clock.now()
             raise
         if not self.health.source:
             raise PeerUnavailableError("the worker has lost its sidecar", where=where, hint="It attaches again by itself.")
 
     async def _read_health(self) -> None:
         started = self._clock.now()
-        status, raw = await self.client.fetch("/health")
+        status, headers, raw = await self.client.fetch_with_headers("/health")
         try:
             health = msgspec.json.decode(raw if status == 200 else b"", type=Health)
         except msgspec.DecodeError:
             raise self.client.classify_failure(quote_response("/health", status, raw)) from None
+        self._read_features(headers)
         if self._take_listing_turn():
             await self.list_models({})
 
@@ -81,6 +83,9 @@ class Monitor(ProxyMonitor):
         self.cache.block_tokens = health.block_tokens
         self.cache.num_blocks = health.num_blocks
         self.cache.usage = health.usage
+        self.cache.totals = PromptTotals(
+            self.client.name, health.num_prompt_tokens, {}, health.token_seconds, health.num_cached_tokens, self._clock.now()
+        )
         self._report_load([health.num_running + health.num_waiting], health.num_blocks * health.block_tokens)
         has_queue = health.num_waiting > 0
         self._report_batch(BatchReport(health.num_running, health.max_sequences, has_queue, has_queue, has_worked, health.usage))

@@ -17,6 +17,12 @@ async def test_dashboard_shows_the_hits_and_the_causes_of_misses(tmp_path):
     async with routing(tmp_path, *create_pair(), admin_key=ADMIN_KEY) as cluster:
         for _ in range(2):
             assert (await cluster.complete(prompt=PROMPT, max_tokens=2)).is_success
+
+        async def has_counted_both():
+            savings = await asyncio.to_thread(call, cluster.url, "GetSavings")
+            return int(savings["numPromptTokens"]) == 2 * len(PROMPT)
+
+        await eventually(has_counted_both, "a health check has read the counters")
         savings = await asyncio.to_thread(call, cluster.url, "GetSavings")
         listing = await asyncio.to_thread(call, cluster.url, "ListInstances")
         state = (await cluster.http.get("/admin/state.json", headers={"authorization": f"Bearer {ADMIN_KEY}"})).json()
@@ -25,6 +31,7 @@ async def test_dashboard_shows_the_hits_and_the_causes_of_misses(tmp_path):
         return {each["name"]: int(each["numTokens"]) for each in savings[shares] if int(each["numTokens"])}
 
     assert count("saved") == {"memory": NUM_STORED_TOKENS}
+    assert all(each["seconds"] > 0 for each in savings["saved"] if each["name"] == "memory")
     assert count("requestMisses")["new_content"] >= NUM_STORED_TOKENS
     assert count("storeMisses") == {"never_stored": NUM_STORED_TOKENS}
     assert not savings["notes"]

@@ -6,6 +6,7 @@ import contextlib
 import pytest
 
 from kvferry.types import Role
+from kvferry.workers.reference import server
 from tests.fakes.cluster import stream_events
 from tests.router.backends.reference.rig import TEXT, create_pair, join_text, routing, tokenize, wait_for_states, wait_until_idle
 from tests.workers.reference.rig import Node, ScriptedModel, wait_for
@@ -36,7 +37,8 @@ async def wait_for_pause(*nodes):
         pytest.param((Role.BOTH, Role.BOTH), id="alone", marks=pytest.mark.extended),
     ],
 )
-async def test_every_kind_of_stream_continues_exactly_after_its_worker_has_stopped(roles, tmp_path):
+async def test_every_kind_of_stream_continues_exactly_after_its_worker_has_stopped(roles, tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "_LEAVING_SECONDS", 0)
     nodes = [Node(f"n{index}", role) for index, role in enumerate(roles)]
     decodes = [node for node in nodes if node.role.decodes]
     async with routing(tmp_path, *nodes) as cluster:
@@ -66,6 +68,20 @@ async def test_every_kind_of_stream_continues_exactly_after_its_worker_has_stopp
             await wait_for_states(cluster, {victim.name: "ready"})
         assert 'kvferry_stream_failovers_total{outcome="resumed"} 4.0' in await cluster.metrics()
         await wait_until_idle(*nodes)
+
+
+async def test_request_is_not_blamed_for_two_workers_that_stop_in_a_rollout(tmp_path):
+    nodes = [Node(name, Role.BOTH) for name in "abc"]
+    async with routing(tmp_path, *nodes) as cluster:
+        for node in nodes:
+            node.model.pause_at = 20
+        asking = asyncio.create_task(cluster.complete(max_tokens=40))
+        for _ in range(2):
+            victim = await wait_for_pause(*nodes)
+            await victim.stop_worker()
+            nodes.remove(victim)
+        nodes[0].model.pause_at = None
+        assert (await asking).raise_for_status().json()["kvferry"]["attempts"] == 3
 
 
 async def test_stream_without_a_seed_keeps_its_own_through_a_failed_step(tmp_path):
