@@ -207,6 +207,8 @@ class Router:
         if card := next((card for card in body["data"] if card["id"] == name), None):
             return json_response(card)
         self.cluster.require_listing(name)
+        if not body["data"]:
+            raise NoWorkersError("no worker has been announced yet", hint="See /ready.")
         raise UnknownModelError(f"model: {name!r} does not exist", hint="See /v1/models.", field="model")
 
     async def _list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:

@@ -45,7 +45,7 @@ class Instance:
         sequence = Sequence([*job.prompt, *order.output])
         await self.cache.expect(order.attempt)
         async with self.engine.allocate(sequence):
-            outgoing = self.cache.send(order.attempt, len(sequence.blocks))
+            outgoing = self.cache.send(order.attempt, len(sequence.blocks), namespace=job.namespace)
             try:
                 await self._load(job, order, sequence)
                 num_sent = 0

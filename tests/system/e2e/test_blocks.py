@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -63,6 +64,8 @@ def test_hits_and_misses_are_counted_by_namespace_without_revealing_its_name_to_
     found = f'kvferry_prompt_blocks_total{{namespace="{green["label"]}",node="prefill-0.store0",outcome="found"}} 3.0'
     metrics = f"{shared_cluster.url}/metrics"  # which are half a second old at most
     wait_until(lambda: found in shared_cluster.http.get(metrics).text, 60, found)
+    sent = f'kvferry_namespace_sent_bytes_total{{namespace="{green["label"]}",node="prefill-0"}} [1-9]'
+    wait_until(lambda: re.search(sent, shared_cluster.http.get(metrics).text) is not None, 60, sent)
     assert "green" not in shared_cluster.http.get(metrics).text
     assert "green" not in shared_cluster.http.get(f"{shared_cluster.url}/admin/state.json").text
 

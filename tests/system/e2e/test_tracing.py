@@ -15,11 +15,13 @@ SAMPLED = "1" * 32
 UNSAMPLED = "2" * 32
 REJECTED = "3" * 32
 ROOT = "router:completions"
+PUSH = f"{ROOT} > router:decode > engine:completions > prefill-0:Push"
 CHAINS = {
     f"{ROOT} > router:choice",
     f"{ROOT} > router:prefill > engine:completions",
     f"{ROOT} > router:decode > engine:completions",
     f"{ROOT} > router:decode > prefill-0:GetHandoff",
+    PUSH,
 }
 
 
@@ -43,6 +45,7 @@ def test_one_trace_covers_the_router_the_engines_and_the_sidecars(tmp_path):
     chains = receiver.list_chains(SAMPLED)
     request_id = response.headers["x-request-id"]
     assert chains[ROOT].attributes["kvferry.request"] == request_id
+    assert chains[PUSH].attributes["kvferry.bytes"] == response.json()["kvferry"]["kv_bytes"] > 0
     assert not any(span.is_error for span in chains.values())
     assert receiver.list_chains(REJECTED)[ROOT].attributes["kvferry.outcome"] == "unknown_model"
     [new_root] = [span for span in receiver.spans if not span.parent]  # Probes and heartbeats start no traces.

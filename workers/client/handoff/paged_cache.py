@@ -20,11 +20,13 @@ from typing import NamedTuple, cast
 import numpy as np
 from msgspec.structs import replace
 
+from kvferry.common import tracing
 from kvferry.control import Piece
 from kvferry.errors import CancelledByCallerError, InvalidRequestError, KvferryError, LayoutMismatchError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
+from kvferry.keys import Namespace
 from kvferry.node import HandoffFormat
-from kvferry.transfer.exchange.messages import MAX_BLOCKS, Action, Offer, Request
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, MAX_NAME, Action, Offer, Request
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import RequestId
 from kvferry.workers.client.handoff.direct_cache import BlocksHeldError
@@ -106,7 +108,14 @@ class PagedCache:
         return self._session.attachment is not None
 
     def send(
-        self, name: str, num_blocks: int, *, num_receivers: int = 1, reusable: bool = False, timeout: float | None = None
+        self,
+        name: str,
+        num_blocks: int,
+        *,
+        num_receivers: int = 1,
+        reusable: bool = False,
+        namespace: str = "",
+        timeout: float | None = None,
     ) -> OutgoingHandoff:
         """Start a hand-off of ``num_blocks`` KV blocks, which receivers request by its unique ``name``.
 
@@ -116,13 +125,19 @@ class PagedCache:
             num_receivers: The number of ranks that will fetch KV from this one.
             reusable: Whether another hand-off may use the name after this one succeeds. If more than ``num_receivers`` ranks
                 request the name, the extra ones then wait for the next hand-off instead of failing.
+            namespace: The tenant whose share of the sidecar's bandwidth the hand-off uses.
         """
         if not (1 <= index(num_blocks) <= MAX_BLOCKS and 1 <= index(num_receivers) <= MAX_BLOCKS):
             raise InvalidRequestError(
                 f"num_blocks and num_receivers must be at least 1 and at most {MAX_BLOCKS}", field="num_blocks"
             )
         offer = Offer(
-            new_key(), _check_name(name), (), weight_version=self._get_weight_version(), num_readers=index(num_receivers)
+            new_key(),
+            _check_name(name),
+            (),
+            weight_version=self._get_weight_version(),
+            namespace=Namespace(namespace[:MAX_NAME]),
+            num_readers=index(num_receivers),
         )
         return OutgoingHandoff(self._session, self._tensors, offer, index(num_blocks), timeout, reusable=reusable)
 
@@ -168,6 +183,7 @@ class PagedCache:
             block_tokens=session.worker.layout.block_tokens,
             num_blocks=len(ids),
             seconds=min(jobs.get_timeout(timeout), _MAX_SECONDS) + _GRACE_SECONDS,
+            trace=tracing.get_headers() or None,
         )
         requests = tuple((source.sidecar, ask(local_rank=source.local_rank)) for source in sources)
         plan = self._plan_load([ids, *_check_others(self._tensors, other_blocks)], sources, requests)
