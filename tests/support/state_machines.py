@@ -19,7 +19,6 @@ from kvferry.router.request import steps
 from kvferry.transfer.exchange import fills, sends
 from kvferry.transfer.grants import table as grants
 from kvferry.transfer.send import peer_links, session
-from kvferry.workers.reference import sequence
 
 PAGE = Path(__file__).parents[2] / "docs" / "design/state-machines.md"
 
@@ -34,7 +33,7 @@ Late events for finished work are ignored, and old entries are removed.
 
 _DESCRIPTIONS = {
     "Request": "The router runs attempts until the request completes or can no longer be retried. Two overlap only in a move.",
-    "Prefill/decode pair": "The router tracks which pairs of registered nodes have proved that a hand-off between them works.",
+    "Prefill/decode pair": "The router tracks the health of each instance, and each pair whose hand-off has failed.",
     "Node": "A sidecar's state determines whether it accepts new work and when it may exit.",
     "Block ownership": (
         "A hold on blocks is TIMED while it has a deadline: it is a grant that no worker has adopted yet, or a lease that is\n"
@@ -56,10 +55,6 @@ _DESCRIPTIONS = {
         "any more. A fill succeeds only when every source has also confirmed that it read valid pages."
     ),
     "Peer link": "The sending sidecar connects to a peer on first use and backs off exponentially while it is unreachable.",
-    "Reference engine sequence": (
-        "The reference engine tracks each request as a sequence that holds its tokens and blocks. It is ASKING while the\n"
-        "sidecar allocates its blocks."
-    ),
 }
 
 
@@ -84,7 +79,6 @@ def _machines() -> Iterator[tuple[str, ModuleType, Enum, Iterable[_Edge]]]:
     yield "Request for KV", sends, sends.SendState.WAITING, _edges(sends.TRANSITIONS)
     yield "Fill", fills, fills.FillState.OPENING, _edges(fills.TRANSITIONS)
     yield "Peer link", peer_links, peer_links.LinkState.ABSENT, _edges(peer_links.TRANSITIONS)
-    yield "Reference engine sequence", sequence, sequence.State.WAITING, _edges(sequence._NEXT)
 
 
 def _edges(table: Mapping[Any, Enum]) -> Iterator[_Edge]:
