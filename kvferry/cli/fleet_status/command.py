@@ -33,7 +33,8 @@ async def _fetch(config: StatusConfig) -> Snapshot:
     cluster = await client.call(pb.GetClusterRequest(), pb.GetClusterResponse)
     listing = await client.list_all(pb.ListInstancesRequest(), pb.ListInstancesResponse)
     traffic = await client.call(pb.GetTimeSeriesRequest(), pb.GetTimeSeriesResponse)
-    return Snapshot(cluster, listing.instances, traffic)
+    savings = await client.call(pb.GetSavingsRequest(), pb.GetSavingsResponse)
+    return Snapshot(cluster, listing.instances, traffic, savings)
 
 
 def _encode(snapshot: Snapshot) -> str:
@@ -43,5 +44,6 @@ def _encode(snapshot: Snapshot) -> str:
         "cluster": convert(snapshot.cluster),
         "instances": list(map(convert, snapshot.instances)),
         "traffic": convert(snapshot.traffic),
+        "savings": convert(snapshot.savings),
     }
     return json.dumps(fields, indent=2)

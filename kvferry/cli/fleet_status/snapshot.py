@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from kvferry.proto import admin_pb2 as pb
@@ -27,6 +27,7 @@ class Snapshot:
     cluster: pb.GetClusterResponse
     instances: Sequence[pb.Instance]
     traffic: pb.GetTimeSeriesResponse
+    savings: pb.GetSavingsResponse = field(default_factory=pb.GetSavingsResponse)
 
     @property
     def health(self) -> Health:

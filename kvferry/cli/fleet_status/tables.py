@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from rich.console import Console
 
 from kvferry.cli.blocks.tables import ago, new_table
+from kvferry.cli.fleet_status.caches import print_caches
 from kvferry.cli.fleet_status.snapshot import Snapshot
 from kvferry.common.terminal import styled
 from kvferry.common.values import format_count
@@ -27,6 +28,7 @@ def print_snapshot(console: Console, snapshot: Snapshot) -> None:
     _print_features_off(console, snapshot.instances)
     _print_traffic(console, snapshot.traffic)
     _print_errors(console, snapshot.traffic.errors)
+    print_caches(console, snapshot.savings)
     _print_warnings(console, snapshot)
 
 

@@ -144,3 +144,25 @@ def test_large_fleet_shows_its_faulty_instance_first_and_as_plain_text(capsys):
     assert lines[3].isprintable()
     assert "both, now decode" in lines[4]
     assert "--json lists 80 more." in lines
+
+
+@pytest.mark.parametrize(
+    ("ratios", "advice"),
+    [
+        ((0.795, 0.8, 0.8, 0.8, 0.8), "16 GiB would have done as well."),
+        ((0.2, 0.4, 0.8, 0.805, 0.805), "Half as much would have held 40%, and more would add nothing."),
+        ((0.2, 0.4, 0.8, 0.9, 0.905), "128 GiB would have held 90%."),
+    ],
+)
+def test_status_says_what_each_tier_has_saved_and_how_large_the_stores_should_be(ratios, advice, capsys):
+    savings = pb.GetSavingsResponse(num_prompt_tokens=10_000, store_bytes=64 << 30)
+    savings.saved.add(name="engine", num_tokens=5000, seconds=420)
+    savings.saved.add(name="memory", num_tokens=0, seconds=0)
+    savings.saved.add(name="disk", num_tokens=1000)
+    for factor, ratio in zip((0.25, 0.5, 1, 2, 4), ratios, strict=True):
+        savings.predictions.add(size_factor=factor, hit_ratio=ratio)
+    print_snapshot(new_console(), Snapshot(pb.GetClusterResponse(), [], pb.GetTimeSeriesResponse(), savings))
+    text = " ".join(capsys.readouterr().out.split())
+    assert "Caches have held 60% of 10,000 prompt tokens" in text
+    assert "engine 5,000 50% 7 min disk 1,000 10% not timed yet" in text
+    assert f"The stores' 64 GiB of memory have held 80% of the recent lookups. {advice}" in text

@@ -13,7 +13,7 @@ NUM_STORED_TOKENS = 48
 TENANT = "team/a"  # vLLM would get a hash of this name.
 
 
-async def test_dashboard_shows_the_hits_and_the_causes_of_misses(tmp_path):
+async def test_dashboard_shows_the_hits_and_the_causes_of_misses(tmp_path, capsys):
     async with routing(tmp_path, *create_pair(), admin_key=ADMIN_KEY) as cluster:
         for _ in range(2):
             assert (await cluster.complete(prompt=PROMPT, max_tokens=2)).is_success
@@ -24,6 +24,7 @@ async def test_dashboard_shows_the_hits_and_the_causes_of_misses(tmp_path):
 
         await eventually(has_counted_both, "a health check has read the counters")
         savings = await asyncio.to_thread(call, cluster.url, "GetSavings")
+        await asyncio.to_thread(main, ["status", f"--router={cluster.url}", f"--admin-key={ADMIN_KEY}"])
         listing = await asyncio.to_thread(call, cluster.url, "ListInstances")
         state = (await cluster.http.get("/admin/state.json", headers={"authorization": f"Bearer {ADMIN_KEY}"})).json()
 
@@ -35,6 +36,8 @@ async def test_dashboard_shows_the_hits_and_the_causes_of_misses(tmp_path):
     assert count("requestMisses")["new_content"] >= NUM_STORED_TOKENS
     assert count("storeMisses") == {"never_stored": NUM_STORED_TOKENS}
     assert not savings["notes"]
+    printed = capsys.readouterr().out
+    assert ["memory", str(NUM_STORED_TOKENS), "49%"] in [line.split()[:3] for line in printed.splitlines()]
     tiers = {each["name"]: [tier["tier"] for tier in each["tiers"]] for each in listing["instances"]}
     assert tiers == {"p": ["host"], "d": ["host"]}
     states = {each["node"]: each["state"] for each in state["nodes"]}
