@@ -71,6 +71,7 @@ class Instance:
         A job without an order does not use the store.
         """
         sequence = Sequence([*job.prompt, *(order.output if order else ())], sampling)
+        last = None  # It waits for the store, so that a client's next request cannot overtake its own prefix.
         async with self.engine.allocate(sequence):
             if order and order.source:
                 await self._receive(job, order, sequence)
@@ -82,11 +83,13 @@ class Instance:
                         continue
                     piece = text.push(token)
                     if piece.finish is not None:
+                        last = piece
                         break
                     yield piece
             if order:
                 await self._store.save(self.engine.kv, sequence, job.namespace, order.attempt)
-        yield piece
+        if last is not None:
+            yield last
 
     async def _load(self, job: Job, order: Order, sequence: Sequence) -> None:
         sequence.num_computed = await self._store.load(self.engine.kv, sequence, job.namespace, order.attempt)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from numpy.typing import NDArray
 
 from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.errors import KvferryError
-from kvferry.workers.client import KVSpec
+
+if TYPE_CHECKING:
+    from kvferry.workers.client import KVSpec
 
 PAGE_TOKENS = 16
 """The tokens in a block of the engine's own cache. Both sides of a hand-off need the same number, so it is not a setting."""

@@ -50,7 +50,7 @@ def create_tls_context(credentials: CredentialSource) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.num_tickets = 0  # A resumed session would skip certificate verification.
-    context.sni_callback = select_current  # type: ignore[assignment]
+    context.sni_callback = select_current
     return context
 
 

@@ -93,7 +93,8 @@ async def _time_join(router: Router, url: str, number: int) -> float:
     await cluster.directory.announce(node, _TTL_SECONDS)
     cluster.apply_listing(await cluster.directory.nodes(), router.backend)
     for pair in cluster.registry.take_due(-math.inf):  # Only first probes are due that early.
-        cluster.registry.record_probe(pair, await router.backend.probe(pair), cluster.clock.now())
+        await router.backend.probe(pair)
+        cluster.registry.record_probe(pair, None, cluster.clock.now())
     seconds = time.process_time() - before
     if not cluster.registry.records[f"{url}/{number}"].is_ready:
         raise InternalError("a new instance did not become ready")

@@ -29,7 +29,8 @@ def test_up_plans_a_router_and_a_sidecar_and_worker_for_each_instance() -> None:
     router = parse(RouterConfig, specs[0].arguments[1:], {}, prog="p")
     assert (router.port, router.directory, router.directory_listen) == (9000, "embedded", "unix:/run/k/directory.sock")
     daemon = parse(DaemonConfig, specs[1].arguments[1:], {}, prog="p")
-    assert (daemon.path, daemon.pool_bytes, daemon.directory) == (PathPolicy.TCP, 1 << 20, router.directory_listen)
+    assert (daemon.path, daemon.store_bytes, daemon.directory) == (PathPolicy.TCP, 1 << 20, router.directory_listen)
+    assert daemon.pool_bytes == daemon.store_bytes // 4
     prefill = parse(WorkerConfig, specs[2].arguments[1:], {}, prog="p")
     decode = parse(WorkerConfig, specs[6].arguments[1:], {}, prog="p")
     assert (prefill.role, prefill.block_tokens, prefill.chunk_tokens) == (Role.PREFILL, 32, 64)

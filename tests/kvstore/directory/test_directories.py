@@ -241,6 +241,8 @@ async def reclaim_orphans(fresh: Opened) -> None:
     await asyncio.sleep(0.005)
     for _ in range(2):
         await fresh.directory.report(InventoryReport(B.address))
+    if cleanup := fresh.directory._cleanup:  # A report does not wait long for it.
+        await cleanup
 
 
 @in_redis

@@ -2,19 +2,29 @@
 
 import asyncio
 import json
+import time
 
 from kvferry.cli import main
+from kvferry.types import Role
 from tests.fakes.cluster import eventually
 from tests.fakes.verify import ADMIN_KEY, call
 from tests.router.backends.reference.rig import create_pair, routing
+from tests.workers.reference.rig import Node, ScriptedModel
 
 PROMPT = list(range(1, 50))
 NUM_STORED_TOKENS = 48
 TENANT = "team/a"  # vLLM would get a hash of this name.
 
 
+class SlowModel(ScriptedModel):
+    def forward(self, *args):
+        time.sleep(0.005)  # uvloop's clock counts whole milliseconds.
+        return super().forward(*args)
+
+
 async def test_dashboard_shows_the_hits_and_the_causes_of_misses(tmp_path, capsys):
-    async with routing(tmp_path, *create_pair(), admin_key=ADMIN_KEY) as cluster:
+    nodes = Node("p", Role.PREFILL, SlowModel(context=512)), Node("d", Role.DECODE)
+    async with routing(tmp_path, *nodes, admin_key=ADMIN_KEY) as cluster:
         for _ in range(2):
             assert (await cluster.complete(prompt=PROMPT, max_tokens=2)).is_success
 

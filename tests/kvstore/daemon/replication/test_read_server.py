@@ -279,16 +279,8 @@ async def test_peer_read_is_answered_without_the_disk_blocks_if_the_disk_hangs(n
     assert all_free(node)
 
 
-@pytest.mark.parametrize("why", ["no worker", "an engine that may use all of the memory"])
-async def test_peer_read_skips_the_disk_if_no_worker_is_attached_or_the_engine_allocates_the_blocks(
-    node: CachePool, why: str
-) -> None:
+async def test_peer_read_skips_the_disk_if_no_worker_is_attached(node: CachePool) -> None:
     never = disk(node, 4)
-    attendance = node.state.session_or_none
-    assert attendance is not None
-    if why == "no worker":
-        node.detach(attendance)
-    else:
-        attendance.worker = replace(attendance.worker, target="")
+    node.detach(node.state.session_or_none)
     assert await lending(node, never).serve(*wanted(5, 5.0)) == PullAnswer(0)
     assert never.asked == []

@@ -82,7 +82,7 @@ def test_scheduler_gets_the_tokens_of_all_samples(outputs, num_recorded, expecte
     feedback = Feedback(flight, lambda: 0)
     feedback.follow(lambda: num_recorded, is_resumed=False)
     for output in outputs:
-        feedback.note_event(steps.Decoded(last=False), output, None, None)
+        feedback.note_event(steps.Decoded(last=False), output)
     feedback.finish(is_complete=True)
     flight.finish.assert_called_once_with(0, expected)
 
