@@ -14,8 +14,7 @@ from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.directory.placements import InventoryReport, Replica
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records, tenant_of
 from kvferry.kvstore.redis_directory import RedisDirectory
-from kvferry.workers.reference.model import PAGE_TOKENS
-from kvferry.workers.reference.scheduler import Sequence
+from kvferry.workers.reference.scheduler import PAGE_TOKENS, Sequence
 from kvferry.workers.reference.store import PrefixStore
 from tests.compat import golden, snapshots
 from tests.kvstore.directory.redis_rig import SingleRig

@@ -20,7 +20,7 @@ from kvferry.common.protocol.generation import Token, TokenLogprob
 from kvferry.config import WorkerConfig
 from kvferry.keys import Fingerprint
 from kvferry.workers.reference import main
-from kvferry.workers.reference.model import PAGE_TOKENS
+from kvferry.workers.reference.scheduler import PAGE_TOKENS
 
 MODULE = "tests.fakes.mock_engine"
 FINGERPRINT = Fingerprint(model="mock", revision="0", dtype="float32", quantization="none", rope="none")

@@ -14,7 +14,7 @@ import numpy as np
 
 from kvferry import KVSpec
 from kvferry.common.protocol.generation import Token
-from kvferry.workers.reference.model import PAGE_TOKENS
+from kvferry.workers.reference.scheduler import PAGE_TOKENS
 from tests.sim.data_net import Violation
 
 MODEL = "hashes"

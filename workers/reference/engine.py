@@ -16,8 +16,8 @@ from kvferry.common.supervisor import essential
 from kvferry.common.waiting import wait_until
 from kvferry.errors import InternalError, KvferryError
 from kvferry.workers.client.spec import get_numpy_dtype
-from kvferry.workers.reference.model import PAGE_TOKENS, Chunk, Model
-from kvferry.workers.reference.scheduler import Scheduler, Sequence
+from kvferry.workers.reference.model import Model
+from kvferry.workers.reference.scheduler import PAGE_TOKENS, Chunk, Scheduler, Sequence
 from kvferry.workers.session.tasks import run_blocking, settle
 
 log = logging.getLogger(__name__)

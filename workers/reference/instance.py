@@ -17,8 +17,7 @@ from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.workers.client import PagedCache
 from kvferry.workers.reference.engine import Engine
 from kvferry.workers.reference.jobs import Job
-from kvferry.workers.reference.model import PAGE_TOKENS
-from kvferry.workers.reference.scheduler import Sequence
+from kvferry.workers.reference.scheduler import PAGE_TOKENS, Sequence
 from kvferry.workers.reference.store import PrefixStore
 from kvferry.workers.reference.text import Piece, TextStream
 

@@ -28,8 +28,8 @@ from kvferry.workers.file_digests import note_checkpoint, require_unchanged, sta
 from kvferry.workers.models import fingerprint, resolve_model, weight_files
 from kvferry.workers.reference.engine import Engine
 from kvferry.workers.reference.instance import Instance
-from kvferry.workers.reference.model import PAGE_TOKENS, Model
-from kvferry.workers.reference.scheduler import Scheduler
+from kvferry.workers.reference.model import Model
+from kvferry.workers.reference.scheduler import PAGE_TOKENS, Scheduler
 from kvferry.workers.reference.server import Server, create_tls_context
 from kvferry.workers.reference.store import FOREVER_SECONDS, PrefixStore
 

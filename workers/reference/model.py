@@ -3,39 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from numpy.typing import NDArray
 
-from kvferry.common.protocol.generation import SamplingParams, Token
+from kvferry.common.protocol.generation import Token
 from kvferry.errors import KvferryError
-
-if TYPE_CHECKING:
-    from kvferry.workers.client import KVSpec
-
-PAGE_TOKENS = 16
-"""The tokens in a block of the engine's own cache. Both sides of a hand-off need the same number, so it is not a setting."""
-
-
-@dataclass(frozen=True, slots=True)
-class Chunk:
-    """The tokens of one sequence that a step computes.
-
-    Attributes:
-        first: The position of the first of them in the sequence.
-        blocks: The sequence's block table.
-        sampling: How to sample the token that follows them, or None if none is wanted.
-    """
-
-    token_ids: Sequence[int]
-    first: int
-    blocks: Sequence[int]
-    sampling: SamplingParams | None
+from kvferry.workers.client import KVSpec
+from kvferry.workers.reference.scheduler import Chunk
 
 
 class Model(Protocol):
-    """A causal language model. ``spec`` has blocks of :data:`PAGE_TOKENS`, and ``context`` is the longest sequence."""
+    """A causal language model. ``spec`` has blocks of ``PAGE_TOKENS``, and ``context`` is the longest sequence."""
 
     name: str
     spec: KVSpec

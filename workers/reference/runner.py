@@ -15,9 +15,9 @@ from kvferry.keys import Fingerprint
 from kvferry.workers.client import KVSpec
 from kvferry.workers.reference.kv_cache import KvCache
 from kvferry.workers.reference.loader import LoadedModel
-from kvferry.workers.reference.model import PAGE_TOKENS, Chunk
 from kvferry.workers.reference.paged_attention import PagedStep, Rows, check_supported
 from kvferry.workers.reference.sampler import sample
+from kvferry.workers.reference.scheduler import PAGE_TOKENS, Chunk
 
 
 class TorchModel:

@@ -10,7 +10,25 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from kvferry.common.protocol.generation import SamplingParams
-from kvferry.workers.reference.model import PAGE_TOKENS, Chunk
+
+PAGE_TOKENS = 16
+"""The tokens in a block of the engine's own cache. Both sides of a hand-off need the same number, so it is not a setting."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """The tokens of one sequence that a step computes.
+
+    Attributes:
+        first: The position of the first of them in the sequence.
+        blocks: The sequence's block table.
+        sampling: How to sample the token that follows them, or None if none is wanted.
+    """
+
+    token_ids: list[int]
+    first: int
+    blocks: list[int]
+    sampling: SamplingParams | None
 
 
 @dataclass(slots=True, eq=False)

@@ -28,8 +28,8 @@ from kvferry.workers.attachment import Attachment, request_pool
 from kvferry.workers.client.sidecar.jobs import Job, Jobs
 from kvferry.workers.client.sidecar.session import Context, PoolSession
 from kvferry.workers.client.store.blocks import confirm_read
-from kvferry.workers.reference.model import PAGE_TOKENS, Model
-from kvferry.workers.reference.scheduler import Sequence
+from kvferry.workers.reference.model import Model
+from kvferry.workers.reference.scheduler import PAGE_TOKENS, Sequence
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import run_blocking
 

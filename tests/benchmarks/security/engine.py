@@ -9,7 +9,7 @@ from kvferry.common.options import parse
 from kvferry.common.protocol.generation import Token
 from kvferry.config import WorkerConfig
 from kvferry.workers.reference import main
-from kvferry.workers.reference.model import PAGE_TOKENS
+from kvferry.workers.reference.scheduler import PAGE_TOKENS
 
 MODEL = "bench"
 _SPEC = KVSpec(MODEL, layers=32, heads=8, head_dim=128, dtype="bfloat16", block_tokens=PAGE_TOKENS)

@@ -4,8 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.common.protocol.generation import SamplingParams
-from kvferry.workers.reference.model import PAGE_TOKENS
-from kvferry.workers.reference.scheduler import Scheduler, Sequence
+from kvferry.workers.reference.scheduler import PAGE_TOKENS, Scheduler, Sequence
 
 
 def start(scheduler, num_tokens, num_computed=0):

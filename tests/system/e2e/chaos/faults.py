@@ -21,7 +21,7 @@ from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.types import RequestId
-from kvferry.workers.reference.model import PAGE_TOKENS
+from kvferry.workers.reference.scheduler import PAGE_TOKENS
 from tests.support import linux
 from tests.support.credentials import join_local_fleet
 from tests.system.e2e.chaos.plan import Fault, Kind
