@@ -6,6 +6,9 @@ reports the key at which a lookup can start, the first key of each branch, and t
 prefixes are found too.
 
 Releases must agree on :func:`is_anchor`; see docs/design/formats.md.
+
+A match without a reported key is missed if more than four nodes share the blocks before it, or if there are none before it. A
+report does not name the tier, because only the holder knows whether its disk is fast enough for a reader.
 """
 
 from __future__ import annotations

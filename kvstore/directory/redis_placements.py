@@ -8,6 +8,9 @@ need not search the buckets, each inventory also lists its own keys: the first 3
 to 4,096 small hashes called shards.
 
 Buckets are grouped into 16 partitions. Each occupies one Redis Cluster slot and keeps its own digest of every inventory.
+
+Partitioning by a prompt's first key would put all traffic for a common system prompt on one server. With
+``hash-max-listpack-entries`` 512, the buckets stay compact up to about 33 million entries, unless a key has more than 16 holders.
 """
 
 from __future__ import annotations

@@ -9,4 +9,8 @@ writes. ``tiers`` reports changes to the blocks in memory and on disk as one fee
 
 ``index`` allocates slots, and ``victims`` chooses the blocks to evict. ``loading`` fills the index, and ``search`` scans it. Its
 data structures are in ``record_table``, ``key_table``, ``free_slots``, ``slot_queues`` and ``rows``.
+
+Reads and writes pass through staging buffers. Reading straight into the arena would save a copy, but a hung disk would then hold
+blocks indefinitely, or overwrite reallocated ones. The writer takes no lease, which would withhold the block's entire prefix from
+allocation and count as a cache hit. It discards its copy if the block was evicted meanwhile.
 """

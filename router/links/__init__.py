@@ -10,4 +10,6 @@ Read the modules in this order:
    flapping as 10% of the bandwidth and loss as 20% at most. On a busy RDMA port, ``busy_ports`` predicts from KV transfers.
 4. ``polish`` splits the logarithms of the ratios into sender effects, receiver effects and residuals. ``incidents`` names the
    culprits, and opens none for a link whose ACKs pass through a faulty port. ``steering`` acts on them.
+
+A rail that has never reached a peer counts as isolated, unless the peer has an unreached port of the same name.
 """

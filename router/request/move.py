@@ -2,6 +2,9 @@
 
 The request keeps running on the source, but is *held*: the router does not forward that output to the client. Once the target has
 produced the next token, the request ends on the source. If the migration fails before then, it continues there.
+
+Recurrent states and the rings of sparse attention cannot be wound back, so on SGLang such a request pauses while its source
+offers the KV.
 """
 
 from __future__ import annotations

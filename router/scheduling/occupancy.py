@@ -1,4 +1,8 @@
-"""How full an instance is. Admission, placement, moves and autoscaling all use this one measure. Pure."""
+"""How full an instance is. Admission, placement, moves and autoscaling all use this one measure. Pure.
+
+A prefix that running requests share counts once, so an agent's fork fits beside its parent. Requests of other routers, and those
+on instances with several ranks or no prefix cache, count in full, corrected by the KV usage that the engine reports.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 A queue can turn out much longer than predicted, as on an instance that is slow, cold or short of adapter slots. A request that
 has not started has nothing to lose but its cached prefix, so it restarts where its first token comes clearly sooner.
+
+A target whose batch size is unknown is assumed to have that of the source. A request that leaves a hung engine may be the cause
+of the hang, so it is recalled again only while both engines work. After 5 s, a request that does not stream is recalled only if
+the feature ``step_times`` names it as waiting.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Feeds events to the state machines that send and receive one rank's KV, and executes the I/O commands that they return."""
+"""Feeds events to the state machines that send and receive one rank's KV, and executes the I/O commands that they return.
+
+Threads wake with cold caches, so most of a small hand-off's time goes into running Python code for the first time since the last
+one. Neither compiling that code with mypyc nor moving the heap to huge pages shortens it. Each thread therefore passes the
+hand-off on before it does its accounting. The prefill rank learns of a release up to 5 ms later, so that its wake-up does not
+delay the confirmations, unless it is waiting for that release.
+"""
 
 from __future__ import annotations
 

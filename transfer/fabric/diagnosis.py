@@ -1,6 +1,8 @@
 """Classifies counter deltas as congestion, loss or flapping. Pure (no I/O).
 
 The result explains a link that is known to be slow. It does not detect one: a healthy link at line rate is congested too.
+
+RDMA timeouts give no cause, because a long queue or a dead port produces them as well.
 """
 
 from __future__ import annotations

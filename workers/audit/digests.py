@@ -3,6 +3,8 @@
 A row's 32-bit words are multiplied by odd 64-bit constants and added. That sum is multiplied by constants for the row's number
 and its layer, and the upper half is the hash (multiply-shift hashing). Integer sums do not depend on their order, so all devices
 agree. A change of any size goes unnoticed with a probability of about 2 ** -31.
+
+Pages of an unknown format are hashed whole. Recurrent states are copied on arrival, before the first step overwrites them.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A long prompt has gigabytes of KV on each rank. Each step thus launches only a few batches of kernels, and encodes only a few
 results that have reached the host. Work is counted in units of roughly 0.2 ms instead of timed, so that all ranks keep pace.
+
+The scheduler holds the blocks until all ranks have read them. A reset of vLLM's prefix cache cancels the audit instead, as does a
+lack of memory on an SGLang decode instance. SGLang launches all remaining work in one step before a flush, pause, weight update
+or retraction, and with pipeline or context parallelism also when the request ends.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Device adapters on torch's accelerator API. Untested on hardware."""
+"""Device adapters on torch's accelerator API. Untested on hardware.
+
+kvferry creates its own streams, because one from torch could also be the engine's.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The prefill side of a rank: offers prompts' KV to decode ranks, and makes the blocks readable as they are computed."""
+"""The prefill side of a rank: offers prompts' KV to decode ranks, and makes the blocks readable as they are computed.
+
+A direct transfer would wait behind an early download, so a rank downloads early only if it expects readers that stage.
+"""
 
 from __future__ import annotations
 

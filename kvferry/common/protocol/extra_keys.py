@@ -2,6 +2,8 @@
 
 Each key ends with a marker and the last 6 bytes of the main key, the *page ID*. A sidecar can therefore find a page's blocks,
 even if it knows neither the pools nor the page itself. The keys are stored data; see docs/reference/compatibility.md.
+
+Evicting an SGLang page costs a scan of all keys and a listing in the object store, to find its windows and other state.
 """
 
 from __future__ import annotations

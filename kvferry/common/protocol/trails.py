@@ -6,6 +6,8 @@ builds the same events again, and sends only those that follow. Tokens that prod
 router in *silent* events, which have only a record.
 
 A trail also names the :class:`Computation` behind its latest tokens. An engine that cannot run the same refuses the trail.
+
+The prompt's tokens are not in the trail, because every stream would pay for them. A move fetches them from the source.
 """
 
 from __future__ import annotations

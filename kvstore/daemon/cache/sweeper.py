@@ -1,6 +1,10 @@
 """Frees a pool's obsolete blocks in the background. Until then, ``gate.py`` hides them from readers.
 
 A block is obsolete once a client has overwritten or deleted its key, or a bulk erase, such as that of a tenant, covers it.
+
+An obsolete block leaves memory only after its descendants, because it is what hides them. If much of the pool stays, the sweep
+evicts no faster than the directory and the lower tiers can follow the pool's journal. They would otherwise have to list the whole
+pool again.
 """
 
 from __future__ import annotations

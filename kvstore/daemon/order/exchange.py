@@ -5,6 +5,8 @@ exchange clock readings.
 
 A sidecar passes every record that it knows to a few neighbors, in batches, so its cost per put does not depend on the size of the
 fleet. The cluster directory only helps to find peers.
+
+An erase or ``remove_all`` waits until the directory has listed nodes for 5 s, so that a restarted one knows every sidecar again.
 """
 
 from __future__ import annotations

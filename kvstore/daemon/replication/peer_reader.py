@@ -2,6 +2,9 @@
 
 Directory entries can be stale. If a peer has evicted the range of blocks that it is asked for, or is unreachable, another peer is
 tried. If none has it, the worker recomputes from that block on.
+
+A reader that has made progress, but has less than the directory listed, looks the rest up again. A client may have put the parts
+of a prefix on different sidecars, or the prefix may be on a peer's disk, from which one pull gets only a part.
 """
 
 from __future__ import annotations

@@ -5,4 +5,6 @@ handshake with the peer that runs many trials. A route is *proven* if the latest
 
 Read ``table`` first: it remembers the results and decides what to test. ``survey`` runs one survey, and ``search`` runs a peer's
 surveys in the background. ``peers`` shares the results among the sidecar's KV pools.
+
+Ports without a route are tested again and again, because a switch that recovers sends no event.
 """

@@ -7,6 +7,8 @@ own ranking.
 A trial is sized to lose a few times its path's latency, however long the prompt. The trials of a slow path thus stay small, and
 those of a fast one grow until they show its rate. Results are shared: until a source or size class has measured a path, it
 borrows another's result, which may be that of another rank of the sidecar.
+
+Trials have no time budget, because postponing them keeps whole loads on a slow path.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Connects vLLM's scheduler to the KV store. It reports requests to the planner, and sends the planner's calls to the pools."""
+"""Connects vLLM's scheduler to the KV store. It reports requests to the planner, and sends the planner's calls to the pools.
+
+On a busy instance, a store hit takes one step more than a cold prompt (``make sim-vllm ARGS=--scenarios``). Saving that step
+would mean scheduling the prompt before its read has succeeded, which vLLM cannot undo under asynchronous scheduling. In a
+MultiConnector, and on a kv_producer of vLLM 0.32, the read also waits for the queued step, which may still use its blocks.
+"""
 
 from __future__ import annotations
 
