@@ -1,6 +1,12 @@
-"""Round robin, and our reimplementations of other routers' placement rules. See docs/contributing/benchmarks/placement.md.
+"""Round robin, and our reimplementations of other routers' placement rules.
 
 They see the same prefix hits as kvferry's policies. Their parameters are the best that we found on the tuning workloads.
+
+They do not have their systems' queues or early rejection. Each got the best of three to five settings, except that
+``dynamo-isl`` keeps Dynamo's defaults. ``sglang`` was checked against the model gateway's ``cache_aware.rs``. The ``dynamo``
+rules were checked against the KV router's ``selector.rs``, its guide to disaggregated serving and ``conditional_disagg.rs``.
+``mooncake`` follows third-party transcriptions of the paper's Algorithm 1. The ``llm-d`` rules follow its P/D guide, the
+affinity filter's defaults and ``prefix-based-pd-decider``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs the benchmarks of single components, whose figures are in docs/contributing/benchmarks."""
+"""Runs the benchmarks of single components, whose figures are in docs/contributing/benchmarks.md."""
 
 import sys
 

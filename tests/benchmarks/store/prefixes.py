@@ -1,4 +1,9 @@
-"""Times reads of prefixes from a second sidecar's store, in turn with a plain socket that moves the same bytes."""
+"""Times reads of prefixes from a second sidecar's store, in turn with a plain socket that moves the same bytes.
+
+The timed call is ``lookup_blocks``, which asks the directory, allocates blocks in a full store and fetches them. The socket is
+one open loopback connection for every path, with one request and no framing. The run fails unless every byte is right and each
+block came from the peer exactly once, over the chosen path.
+"""
 
 from __future__ import annotations
 

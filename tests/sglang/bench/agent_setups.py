@@ -1,4 +1,7 @@
-"""Starts the setups of :mod:`tests.sglang.bench.bench_agents`. All get the same flags, apart from those of their store."""
+"""Starts the setups of :mod:`tests.sglang.bench.bench_agents`. All get the same flags, apart from those of their store.
+
+Mooncake reads from other servers over TCP, and kvferry through shared memory.
+"""
 
 import json
 from pathlib import Path

@@ -1,4 +1,8 @@
-"""Measures how long a real vLLM pair behind a router takes to pause, beside one plain engine with the same requests."""
+"""Measures how long a real vLLM pair behind a router takes to pause, beside one plain engine with the same requests.
+
+Four requests arrive within 100 ms, and ``/pause`` is called at a random moment among them. A sample is the time until all calls
+have returned. The pair's times include the 50 ms that it leaves a hand-off to finish.
+"""
 
 import argparse
 import asyncio

@@ -1,4 +1,7 @@
-"""Times a cold prompt's first two tokens through pairs of instances, each behind its own kvferry router."""
+"""Times a cold prompt's first two tokens through pairs of instances, each behind its own kvferry router.
+
+Both instances of a pair are on the same GPU, so this says nothing about NVLink or NICs.
+"""
 
 import asyncio
 import contextlib

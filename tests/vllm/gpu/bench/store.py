@@ -1,4 +1,7 @@
-"""Times store hits beside vLLM's two offloading connectors, and the connector's cost beside an engine without one."""
+"""Times store hits beside vLLM's two offloading connectors, and the connector's cost beside an engine without one.
+
+The prompt's prefix is only in host memory. The engine without a connector has it on the GPU, which is the floor.
+"""
 
 import asyncio
 import contextlib
