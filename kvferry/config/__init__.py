@@ -1,6 +1,6 @@
 """The configuration of each command, as frozen dataclasses that ``options.parse`` fills from flags and variables.
 
-Class docstrings and help texts appear in ``--help`` and in docs/reference/; run docs/generate.py after changing them.
+Class docstrings and help texts appear in ``--help``. Run docs/generate.py after changing an option's variable.
 
 Read ``daemon.py`` first for the sidecar, or ``router.py`` for the router.
 """

@@ -1,4 +1,4 @@
-"""The generated reference pages agree with ``--help`` and with the Prometheus output."""
+"""The generated reference pages and ``--help-all`` agree with the options and with the Prometheus output."""
 
 import re
 import runpy
@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 from prometheus_client import generate_latest
 
-from kvferry.cli import main
+from kvferry import cli
+from kvferry.cli import benches, blocks, main, sim
 from kvferry.common.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
+from kvferry.common.options import grouped_options
 
 generate = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "generate.py"))["main"]
 
@@ -22,35 +24,30 @@ def test_check_reports_stale_pages_without_writing(tmp_path):
     assert (tmp_path / "reference/metrics.md").read_text() == "stale"
 
 
-def test_page_of_a_removed_command_fails_the_check_and_is_deleted(tmp_path, capsys):
-    generate([], tmp_path)
-    orphan = tmp_path / "reference/commands/removed.md"
-    orphan.write_text("# kvferry removed\n")
-    assert generate(["--check"], tmp_path) == 1
-    assert "commands/removed.md belongs to no command" in capsys.readouterr().err
-    assert orphan.exists()
-    assert generate([], tmp_path) == 0
-    assert not orphan.exists()
-
-
-def test_every_flag_is_named_by_the_help_and_documented_on_its_page(tmp_path, capsys):
+def test_every_flag_is_named_by_the_help_and_described_by_the_full_help(capsys):
     def show(command, flag):
         with pytest.raises(SystemExit, match="0"):
             main([*command.split(), flag])
         return capsys.readouterr().out
 
-    generate([], tmp_path)
-    common = (tmp_path / "reference/configuration.md").read_text()
-    pages = "".join("\n" + page.read_text() for page in (tmp_path / "reference/commands").iterdir())
-    assert "## kvferry bench router" not in pages
-    pages += (tmp_path / "contributing/benchmarks/commands.md").read_text()
-    by_command = dict(section.split("\n", 1) for section in re.split(r"\n##? kvferry ", pages)[1:])
-    assert {"up", "daemon", "blocks", "blocks find", "bench vllm", "bench router", "sim plan"} < set(by_command)
-    for command in by_command.keys() - {"bench", "sim"}:
+    configs = {name: command.config for name, command in cli._COMMANDS.items() if command.config}
+    configs["blocks"] = blocks.StatesConfig
+    for parent, table in (("blocks", blocks._ACTIONS), ("bench", benches._BENCHES), ("sim", sim.ACTIONS)):
+        configs |= {f"{parent} {name}": entry.config for name, entry in table.items()}
+    assert {"up", "daemon", "blocks", "blocks find", "bench vllm", "bench router", "sim plan"} < set(configs)
+    for command, config in configs.items():
         flags = set(re.findall(r"^  (--[\w-]+)", show(command, "--help-all"), re.MULTILINE))
-        assert {"--log-level"} < flags <= set(re.findall(r"`(--[\w-]+)", common + by_command[command])), command
-        assert flags <= set(re.findall(r"--[\w-]+", show(command, "--help"))), command
-    assert pages.count("| `--rdma-devices ") == 1
+        for group in grouped_options(config).values():
+            assert {option.flags[0] for option in group if option.flags} <= flags, command
+        assert {"--log-level"} < flags <= set(re.findall(r"--[\w-]+", show(command, "--help"))), command
+
+
+def test_configuration_page_lists_the_variables_that_do_not_follow_from_a_flag(tmp_path):
+    generate([], tmp_path)
+    page = (tmp_path / "reference/configuration.md").read_text()
+    for variable in ("KVFERRY_PREFILL_URLS", "KVFERRY_ENGINE_ROLE", "KVFERRY_ERASE_TENANT", "KVFERRY_WEIGHTS_VERSION"):
+        assert f"`{variable}`" in page
+    assert "KVFERRY_MAX_REQUESTS" not in page
 
 
 def test_metric_names_and_types_match_the_exposition(tmp_path):

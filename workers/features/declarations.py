@@ -1,7 +1,7 @@
 """The objects with which an engine adapter declares its core and its features.
 
-The start-up check, the ``KVFERRY_FEATURES`` setting, the report to routers and the manual's tables are derived from them, so a
-module that declares them must be importable without the engine.
+The start-up check, the ``KVFERRY_FEATURES`` setting and the report to routers are derived from them, so a module that declares
+them must be importable without the engine.
 """
 
 from __future__ import annotations
