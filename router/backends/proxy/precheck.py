@@ -6,6 +6,9 @@ queue the refusal would come late, and after the first keep-alive it would come 
 The router never refuses by its own count. It has an instance render the prompt, and only if that fails or the prompt is too long
 does it send the request itself, to get the engine's response. Rendering costs the API server time, so the less likely a refusal
 is, the later a request is checked. Most reach their decode instance first, and are never checked.
+
+Without kvferry's plug-in, only the length is checked. Batches, beam searches, prompt embeddings, and background or continued
+responses are not checked. SGLang may log ``without bootstrap room id`` for a request that passes.
 """
 
 from __future__ import annotations

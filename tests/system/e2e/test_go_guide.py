@@ -1,4 +1,4 @@
-"""The example in docs/operate/go.md compiles and prints what the page shows."""
+"""The Go example in docs/reference/api.md compiles and prints what the page shows."""
 
 import os
 import re
@@ -12,7 +12,7 @@ from tests.support.guides import ROOT, read_blocks, read_sessions
 from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import started
 
-PAGE = "operate/go.md"
+PAGE = "reference/api.md"
 PROMPT = " ".join(str(number) for number in range(1, 101))
 HAS_PROGRAMS = all(map(shutil.which, ("go", "protoc", "protoc-gen-go", "protoc-gen-go-grpc")))
 HAS_LIBRARY = Path("/usr/share/gocode/src/google.golang.org/grpc").is_dir()
