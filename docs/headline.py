@@ -15,10 +15,8 @@ _START = "<!-- `make docs` writes this section from docs/headline.py and the pag
 _END = "<!-- End of the generated section. -->\n"
 
 _BENCHMARKS = "docs/reference/benchmarks.md"
-_TRANSFER = "docs/contributing/benchmarks/transfer.md"
-_STORE = "docs/contributing/benchmarks/store.md"
-_PLACEMENT = "docs/contributing/benchmarks/placement.md"
-_POOLS = "docs/operate/pools.md"
+_COMPONENTS = "docs/contributing/benchmarks.md"
+_SCHEDULING = "docs/operate/scheduling.md"
 
 
 class Table:
@@ -51,7 +49,7 @@ def _format_table(heading: str, *rows: Sequence[str]) -> str:
 
 
 def _describe_transfers(root: Path) -> str:
-    raw = Table(root / _TRANSFER, "Transfer", "64 KiB pages, GB/s")
+    raw = Table(root / _COMPONENTS, "Transfer", "64 KiB pages, GB/s")
     handoff = Table(root / _BENCHMARKS, "Hand-off", "kvferry, staged")
 
     def compare_raw(label: str, path: str, size: str) -> tuple[str, str, str]:
@@ -70,7 +68,7 @@ def _describe_transfers(root: Path) -> str:
         )
 
     return _format_table(
-        f"[Transfer]({_TRANSFER}#transfer)",
+        f"[Transfer]({_COMPONENTS}#transfer)",
         compare_raw("shared memory", "shm", "64 KiB"),
         compare_raw("TCP", "tcp", "64 KiB"),
         compare_raw("TCP", "tcp", "1 MiB"),
@@ -80,8 +78,8 @@ def _describe_transfers(root: Path) -> str:
 
 
 def _describe_store(root: Path) -> str:
-    client = Table(root / _STORE, "Python client", "`mooncake-local`")
-    peers = Table(root / _STORE, "Python client", "Get from a peer's store")
+    client = Table(root / _COMPONENTS, "Python client", "`mooncake-local`")
+    peers = Table(root / _COMPONENTS, "Python client", "Get from a peer's store")
     sessions = Table(root / _BENCHMARKS, "Agent sessions", "Mean TTFT, ms")
 
     def read_rates(column: str) -> str:
@@ -93,7 +91,7 @@ def _describe_store(root: Path) -> str:
     offloading_ttft = sessions.read("Mean TTFT, ms", "vLLM's offloading connector")
     plain_ttft = sessions.read("Mean TTFT, ms", "None")
     return _format_table(
-        f"[Store]({_STORE}#python-client)",
+        f"[Store]({_COMPONENTS}#python-client)",
         ("Values of 1 MiB: put / get", read_rates("kvferry"), f"{read_rates('`mooncake-local`')}, in-process Mooncake"),
         ("Through Mooncake's API: get from a peer", f"{peer_rate} GB/s", f"{mooncake_rate} GB/s, Mooncake"),
         (
@@ -106,8 +104,8 @@ def _describe_store(root: Path) -> str:
 
 def _describe_router(root: Path) -> str:
     router = Table(root / _BENCHMARKS, "Router", "kvferry")
-    pool = Table(root / _POOLS, "Results", "One pool, no settings")
-    fleets = Table(root / _PLACEMENT, "Against a balancer", "Median")
+    pool = Table(root / _SCHEDULING, "Results", "One pool, no settings")
+    fleets = Table(root / _COMPONENTS, "Against a balancer", "Median")
 
     def compare_router(label: str, row: str, unit: str) -> tuple[str, str, str]:
         ours = router.read("kvferry", row)
@@ -125,12 +123,12 @@ def _describe_router(root: Path) -> str:
         compare_router("Prefix hit ratio of chats", "Prefix hit ratio", ""),
         compare_router("CPU per turn of a 128,000-token chat", "CPU per turn of a 128,000-token chat, ms", " ms"),
         (
-            f"*Simulated:* [requests/s on a trace]({_POOLS}#results), at a p99 time per output token",
+            f"*Simulated:* [requests/s on a trace]({_SCHEDULING}#results), at a p99 time per output token",
             read_rate("One pool, no settings"),
             f"{read_rate('Best fixed split')}, the best fixed split; {read_rate('No disaggregation, tuned')} without hand-offs",
         ),
         (
-            f"*Simulated:* median throughput of [random fleets]({_PLACEMENT}#against-a-balancer)",
+            f"*Simulated:* median throughput of [random fleets]({_COMPONENTS}#against-a-balancer)",
             f"{median} ({lowest} to {highest})",
             "1, a least-requests balancer",
         ),

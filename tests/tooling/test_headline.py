@@ -18,10 +18,10 @@ def run_headline(tmp_path, pytestconfig):
 @pytest.mark.parametrize(
     ("page", "row"),
     [
-        ("contributing/benchmarks/transfer.md", "| shm | kvferry | 2 |"),
-        ("contributing/benchmarks/store.md", "| Put, 1 MiB |"),
-        ("contributing/benchmarks/placement.md", "| Throughput |"),
-        ("operate/pools.md", "| Mooncake conversation |"),
+        ("contributing/benchmarks.md", "| shm | kvferry | 2 |"),
+        ("contributing/benchmarks.md", "| Put, 1 MiB |"),
+        ("contributing/benchmarks.md", "| Throughput |"),
+        ("operate/scheduling.md", "| Mooncake conversation |"),
         ("reference/benchmarks.md", "| Prefix hit ratio |"),
     ],
 )
@@ -38,7 +38,7 @@ def test_figure_that_changes_on_its_own_page_fails_the_check_until_the_readme_is
 
 
 def test_row_that_has_left_its_page_is_named(run_headline, tmp_path):
-    path = tmp_path / "docs/operate/pools.md"
+    path = tmp_path / "docs/operate/scheduling.md"
     path.write_text(path.read_text().replace("| Mooncake conversation |", "| Another trace |"))
-    with pytest.raises(LookupError, match=r"pools\.md.*Mooncake conversation"):
+    with pytest.raises(LookupError, match=r"scheduling\.md.*Mooncake conversation"):
         run_headline("--check")
