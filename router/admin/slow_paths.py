@@ -1,4 +1,14 @@
-"""The counters of requests that missed an optimization, and what each of their causes means."""
+"""The counters of requests that missed an optimization, and what each of their causes means.
+
+Some causes have conditions that their clauses omit:
+
+- ``unsupported``: The token IDs are malformed, or an SGLang request has several prompts or samples. Or the instances have only
+  ``/tokenize``, and the request uses Messages, Responses, ``documents``, ``reasoning_effort`` or ``truncate_prompt_tokens``.
+- ``several_prompts``: Also beam search and ``prompt_embeds``, and ``n`` above 1 with another connector or after a failover.
+- ``model``: It has sliding windows, chunked attention or recurrent states.
+- ``engine``: It has custom logits processors or a watermark, or returns routed experts or sampling masks.
+- ``settings``: Also a request with ``structured_outputs``.
+"""
 
 from __future__ import annotations
 

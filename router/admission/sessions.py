@@ -3,6 +3,10 @@
 In arrival order, each turn would evict the session whose turn comes next, and none would hit. So a *cold* request, which must
 compute its conversation, is deferred: until it is due, cached turns pass it, and it does not start while it would evict a
 session that is about to return. An idle instance always gets work.
+
+A request that is more urgent than a running one is not deferred. With a timeout that the operator has set, a deferral ends
+halfway to it at the latest. Nothing waits for a session if most uncached prompts are single requests, or if sessions pause for
+over a third of the time in which an instance recomputes its whole cache.
 """
 
 from __future__ import annotations

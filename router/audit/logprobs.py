@@ -10,7 +10,11 @@ from collections.abc import Mapping
 NUM_LOGPROBS = 20
 
 MAX_DIFFERENCE = 0.005
-"""A larger difference between two log probabilities is not due to rounding in float32."""
+"""A larger difference between two log probabilities is not due to rounding in float32.
+
+On eight random prompts with the default model, rounding caused at most 0.00002, and zeroing one block's values in one layer at
+least 0.019.
+"""
 
 
 def measure_difference(served: Mapping[str, float], recomputed: Mapping[str, float]) -> float:

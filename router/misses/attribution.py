@@ -3,6 +3,11 @@
 The engine reports how many tokens were cached. The rest of the prompt consists of up to four ranges, in this order: a prefix that
 was sent before, known content behind a change, the previous response, and new content. The router does not see the rendered
 prompt, so the borders between them are estimated from bytes, except at the end of an earlier prompt.
+
+``evicted`` and ``host_pool`` are mostly inferred from the instance's traffic. Messages are compared as JSON, so reordered keys
+count as a change although templates ignore them. Unless the request names an earlier response, a change is recognized only if
+known content follows it. A prompt that has left the history, of which a new router knows at most 10 minutes, counts as
+``new_content`` or ``routed_elsewhere``. Batches of prompts and prompt embeddings get no causes.
 """
 
 from __future__ import annotations

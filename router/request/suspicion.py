@@ -2,6 +2,16 @@
 
 A request that was on an engine when it died is a *suspect*, however that engine died. Suspects run again apart from each other.
 One whose crash repeats is ended, and its client's retries are refused.
+
+The protection has these limits:
+
+- Suspects share an instance once they have waited for 10 s, or if a role has fewer instances than there are routers. A second
+  crash can then end them all.
+- The crash of an instance that is shutting down, or that the request is leaving by a move, does not count. The request can then
+  end a third engine.
+- Only ``--max-failovers`` stops a stream that crashes engines at unrelated points.
+- Copies that a client sends at once, or within about 3 s of the fatal step, can each end an engine before the first crash shows.
+- Between routers that share no Redis or secret, a retry counts as a new request.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Presents the results as text in the style of nccl-tests, and as a chart."""
+"""Presents the results as text in the style of nccl-tests, and as a chart.
+
+``time`` and ``p99`` are the slowest rank's, and include PyTorch's overhead. ``imbalance`` is the busiest rank's data divided by
+the mean, and ``slowdown`` is the time with KV traffic divided by the time without.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ finds NaN or infinity in it. A client that provokes NaN thus costs other clients
 
 A prefill cannot start again once its first pages have left. If a cache hit was the cause, it therefore fails with an error on
 which routers retry. Any other request goes on as it would without kvferry.
+
+Prompts that start with bad pages get another cache key, and the old pages age out. The instance then no longer shares that prefix
+with those that have not hit the bad pages, and routers do not find it under the new key.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Keeps the requests that can move, and moves those of a leaving decode instance to others that have room for them."""
+"""Keeps the requests that can move, and moves those of a leaving decode instance to others that have room for them.
+
+On a plain SGLang server, and with SGLang's pipeline stages, a request that does not stream can move only once it has 50 tokens.
+"""
 
 from __future__ import annotations
 
