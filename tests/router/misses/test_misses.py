@@ -382,7 +382,7 @@ def test_attributed_misses_add_up_to_the_uncached_tokens_for_any_request(bodies,
 
 
 def test_guide_lists_every_miss_cause():
-    guide = (Path(__file__).parents[3] / "docs/operate/misses.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/operate/ttft.md").read_text()
     assert [each for each in Cause if not (each.description and f"`{each}`" in guide)] == []
 
 

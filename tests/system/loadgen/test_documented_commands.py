@@ -1,4 +1,4 @@
-"""Runs the commands in docs/operate/load-testing.md against a router over real vLLM. ``make test-loadgen`` installs the tools."""
+"""Runs the commands in docs/operate/scheduling.md against a router over real vLLM. ``make test-loadgen`` installs the tools."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from tests.vllm.support.servers import fetched, minimal_config, ready, serving
 
 TOOLS = os.environ.get("KVFERRY_LOADGEN_BIN", "")
 COMMANDS = {
-    each.split()[0]: each for each in re.findall(r"(?s)```sh\n(.*?)```", (ROOT / "docs/operate/load-testing.md").read_text())
+    each.split()[0]: each for each in re.findall(r"(?s)```sh\n(.*?)```", (ROOT / "docs/operate/scheduling.md").read_text())
 }
 NUM_REQUESTS = 16
 NUM_OUTPUT_TOKENS = 32
