@@ -3,7 +3,8 @@
 The stores of a host together take half of its memory or drive, in equal parts for each GPU. A part follows from the capacity and
 not from what is free, so sidecars that start at the same time or in any order get the same size without knowing of each other.
 A store stops growing before it has that size if too little is free, or if the stores have their half already, as when engines
-share a GPU. See ``growth``.
+share a GPU. See ``growth``. A store that starts after the half is taken gets 1/32 of its size. Other programs' shared memory
+counts towards the half, except for their files in /dev/shm. Reserved huge pages count only if they can hold the store.
 """
 
 from __future__ import annotations

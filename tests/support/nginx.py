@@ -15,7 +15,7 @@ from tests.system.e2e.cluster_process import wait_until
 USER = "operator"
 PASSWORD = "open-sesame"  # noqa: S105
 BARE = "events { worker_connections 4096; } http { server { listen 443; location / { proxy_pass http://127.0.0.1:8000; } } }"
-[RECIPE] = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/deploy/proxy.md").read_text(), re.DOTALL)
+[RECIPE] = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/deploy/routers.md").read_text(), re.DOTALL)
 
 
 @contextlib.contextmanager

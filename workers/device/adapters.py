@@ -1,4 +1,9 @@
-"""Selects the adapter for a tensor's device, and finds its PCI address. torch is imported only for an accelerator."""
+"""Selects the adapter for a tensor's device, and finds its PCI address. torch is imported only for an accelerator.
+
+To add an accelerator, subclass ``accelerator.TorchDevice``, add it to ``accelerator.ADAPTERS``, and run ``kvferry doctor --gpu``.
+Implement ``pin`` and ``unpin`` with the vendor's runtime, and set ``pin_chunk_bytes``. Override ``enqueue`` for a batched copy,
+which must split its copies at the edges of chunks. Override ``export_dma_buf`` and ``flush_remote_writes`` for RDMA.
+"""
 
 from __future__ import annotations
 

@@ -203,7 +203,7 @@ async def test_doctor_finds_a_read_only_replica(server, tmp_path, stack):
 @pytest.mark.parametrize("is_cluster", [False, True])
 async def test_acls_in_the_manual_suffice(is_cluster, server, tmp_path, stack):
     servers = await start_cluster(tmp_path, stack, 2) if is_cluster else [server]
-    acls = re.findall(r"~\{kvferry[^`]+", (ROOT / "docs/deploy/directory.md").read_text())
+    acls = re.findall(r"~\{kvferry[^`]+", (ROOT / "docs/deploy/routers.md").read_text())
     assert len(acls) == 2
     for acl in acls:
         urls = [allow(each, *acl.split()) for each in servers]
