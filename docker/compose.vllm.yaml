@@ -1,4 +1,4 @@
-# The cluster of compose.yaml with vLLM as the engine, on two NVIDIA GPUs. See docs/deploy/containers.md.
+# The cluster of compose.yaml with vLLM as the engine, on two NVIDIA GPUs. See docs/deploy/kubernetes.md#images.
 #
 #   ENGINE_ROLE=both STORE_BYTES=auto MODEL=Qwen/Qwen3-0.6B docker compose --file docker/compose.vllm.yaml up --build --detach --wait
 #

@@ -2,7 +2,7 @@
 #
 #   docker compose --file docker/compose.yaml up --build --detach --wait
 #
-# The API needs HTTPS and a key, and the services use mutual TLS. docs/deploy/containers.md shows how to send a request.
+# The API needs HTTPS and a key, and the services use mutual TLS. docs/deploy/kubernetes.md#images shows how to send a request.
 #
 # The environment variables BASE and TORCH_INDEX are passed to docker/Dockerfile as build arguments.
 #

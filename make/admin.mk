@@ -9,7 +9,7 @@ test-slow test-ci: install-grpcurl
 install-grpcurl: setup
 	scripts/install-tool $(GRPCURL_TOOL) || echo 'grpcurl is unavailable, so its test will be skipped.' >&2
 
-# It also compiles the example in docs/operate/go.md, which CI leaves out.
+# It also compiles the example in docs/reference/api.md#go, which CI leaves out.
 test-slow: install-go
 
 install-go: setup

@@ -1,4 +1,4 @@
-// Lists a cluster's instances, finds those that cache a prompt, and pins it there. See docs/operate/go.md.
+// Lists a cluster's instances, finds those that cache a prompt, and pins it there. See docs/reference/api.md#go.
 package main
 
 import (

@@ -1,6 +1,6 @@
 """Mutual TLS between kvferry processes: roles, credentials that reload, and warnings about plaintext.
 
-See docs/deploy/security.md.
+See docs/deploy/production.md#joining-with-a-token.
 
 A *role* is what a certificate allows its holder to do. Read ``roles.py`` first, and then ``credentials.py``.
 ``members.py`` chooses a process's credentials.

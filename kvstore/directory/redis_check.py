@@ -12,7 +12,7 @@ from kvferry.kvstore.directory.redis_placements import HASH_TAGS
 
 _SCRATCH_NAMES = (b"string", b"hash", b"set", b"stream")
 _ROUTER_KEYS = tuple(f"{{kvferry}}:routers:{name}" for name in ("head", "flights", "prompts"))
-_ACL_HINT = "Allow the commands and keys that docs/deploy/directory.md lists."
+_ACL_HINT = "Allow the commands and keys that docs/deploy/routers.md#the-directory lists."
 
 # This script calls every command that another script calls, and returns the name and the error of each that fails. A full Redis
 # rejects the first SET, and accepts all writes after the DEL. Further keys are only declared, so that an ACL checks them.

@@ -223,8 +223,7 @@ _CACHE_FEED = Feature(
 
 _WITHDRAWAL = Feature(
     OptionalFeature.WITHDRAWAL,
-    without="Routers do not notice the instance's NaNs. After a [withdrawal](../operate/withdraw.md), it keeps its cached KV "
-    "until it restarts.",
+    without="Routers do not notice the instance's NaNs. After a withdrawal, it keeps its cached KV until it restarts.",
     needs=needs.WITHDRAWAL,
     parts=(
         Part(
@@ -247,8 +246,7 @@ _WITHDRAWAL = Feature(
 
 _NAN_RECOVERY = Feature(
     OptionalFeature.NAN_RECOVERY,
-    without="KV with [NaNs](../operate/withdraw.md#a-passing-nan) stays in the instance's own cache. KV in a format that the "
-    "store cannot check is not stored.",
+    without="KV with NaNs stays in the instance's own cache. KV in a format that the store cannot check is not stored.",
     parts=(
         Part(
             Place.SCHEDULER,
@@ -292,8 +290,7 @@ _EARLY_SENDS = Feature(
 
 _PREFETCH_QUEUE = Feature(
     OptionalFeature.PREFETCH_QUEUE,
-    without="Requests that wait evict each other's prefixes from HiCache's host pool, and "
-    "[recompute them](../start/sglang-hicache.md#the-host-pool).",
+    without="Requests that wait evict each other's prefixes from HiCache's host pool, and recompute them.",
     parts=(
         Part(
             Place.STORE,

@@ -1,4 +1,4 @@
-"""``benchmarks dashboard``: first paint, update size and router CPU time. See docs/contributing/benchmarks/router.md."""
+"""``benchmarks dashboard``: first paint, update size and router CPU time. See docs/contributing/benchmarks.md#router."""
 
 from __future__ import annotations
 

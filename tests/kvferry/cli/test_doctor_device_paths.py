@@ -57,7 +57,7 @@ def test_recommended_setting_is_shown_for_each_engine_and_the_chart():
     vllm, sglang = (recommend(make_outcomes(10, 20, 90, engine=engine)).data["settings"] for engine in Engine)
     helm = {
         "helm": "--set engine.connector.device_path=auto",
-        "helm also needs": "nixl.resources; see docs/deploy/direct-paths.md",
+        "helm also needs": "nixl.resources; see docs/deploy/gpu.md#direct-paths",
     }
     assert vllm == {"kv_connector_extra_config": '{"device_path": "auto"}', **helm}
     assert sglang == {"environment": "KVFERRY_DEVICE_PATH=auto", **helm}

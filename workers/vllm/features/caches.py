@@ -80,7 +80,7 @@ _FEED_PATCHES = tuple(
 
 CACHE_FEED = Feature(
     OptionalFeature.CACHE_FEED,
-    without="The router sees the engine's [prefix cache](../design/engine-caches.md) only if it publishes KV events.",
+    without="The router sees the engine's prefix cache only if it publishes KV events.",
     requires=(OptionalFeature.API_SERVER,),
     # The API server checks the scheduler's names too, so that it announces no feed that the scheduler lacks.
     needs=(Need("vllm.v1.engine.core:EngineCore", _FOLLOW), *(patch.need for patch in _FEED_PATCHES)),
@@ -104,7 +104,7 @@ CACHE_FEED = Feature(
 
 AUDITS = Feature(
     OptionalFeature.AUDITS,
-    without="The instance's KV cannot be [audited](../operate/verify.md).",
+    without="The instance's KV cannot be audited.",
     needs=declare_needs(
         "to audit KV",
         {
@@ -167,7 +167,7 @@ _ZEROING_NEEDS = (
 
 WITHDRAWAL = Feature(
     OptionalFeature.WITHDRAWAL,
-    without="Routers do not notice the instance's NaNs. After a [withdrawal](../operate/withdraw.md), it keeps its cached KV "
+    without="Routers do not notice the instance's NaNs. After a withdrawal, it keeps its cached KV "
     "until it restarts, and shares no KV with the others.",
     requires=(OptionalFeature.API_SERVER,),
     needs=(
@@ -209,7 +209,7 @@ _RESTART = "to compute a request with NaNs again"
 
 NAN_RECOVERY = Feature(
     OptionalFeature.NAN_RECOVERY,
-    without="KV with [NaNs](../operate/withdraw.md#a-passing-nan) is cached and handed off like any other. "
+    without="KV with NaNs is cached and handed off like any other. "
     "The instance writes to the store only if `KVFERRY_FEATURES` has left this feature out.",
     needs=(
         *_ZEROING_NEEDS,

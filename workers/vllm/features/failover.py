@@ -108,8 +108,7 @@ _RECORDING = (
 
 FAILOVER = Feature(
     OptionalFeature.FAILOVER,
-    without="Requests have no trail, so they do not move, and only "
-    "[plain text](failure-handling.md#engines-without-the-plug-in) fails over.",
+    without="Requests have no trail, so they do not move, and only plain text fails over.",
     requires=(OptionalFeature.API_SERVER,),
     needs=(*SAMPLER_SETTINGS, *ADDING_OUTPUT, *_RESUMING),
     parts=(

@@ -72,7 +72,7 @@ _EMITTING = declare_needs(
 
 FIRST_TOKEN = Feature(
     OptionalFeature.FIRST_TOKEN,
-    without="The decode instance samples the [first token](../design/first-token.md) again, which takes one more step.",
+    without="The decode instance samples the first token again, which takes one more step.",
     requires=(OptionalFeature.LOAD_RESERVE,),  # The token's KV may need another block.
     needs=(*SAMPLER_SETTINGS, Need(f"{names.MODEL_CONFIG}runner_type", "to tell whether the model generates")),
     parts=(

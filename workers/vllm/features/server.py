@@ -138,7 +138,7 @@ RESPONSE_WEIGHTS = Feature(
 
 LIVENESS = Feature(
     OptionalFeature.LIVENESS,
-    without="`/health` succeeds although the engine is [hung](../deploy/kubernetes.md#hung-engines), so no probe restarts it.",
+    without="`/health` succeeds although the engine is hung, so no probe restarts it.",
     requires=_REQUIRES,
     needs=declare_needs(
         "to notice a hung engine", {"vllm.envs:": "VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", names.CORE: "is_scheduler_paused"}
@@ -226,7 +226,7 @@ STEP_TIMES = Feature(
 
 BARE_PREFILLS = Feature(
     OptionalFeature.BARE_PREFILLS,
-    without="vLLM detokenizes the [prefill response](../design/dispatch.md#the-prefill-request) that the router discards.",
+    without="vLLM detokenizes the prefill response that the router discards.",
     requires=_REQUIRES,
     needs=declare_needs(
         "to skip a prefill's output",
@@ -243,7 +243,7 @@ BARE_PREFILLS = Feature(
 
 RENDERING = Feature(
     OptionalFeature.RENDERING,
-    without="The router [estimates](../design/exact-routing.md) the cached prefixes of Messages and Responses requests.",
+    without="The router estimates the cached prefixes of Messages and Responses requests.",
     requires=_REQUIRES,
     needs=(
         *declare_needs(

@@ -121,7 +121,7 @@ def _spell(engine: Engine, setting: DevicePath, path: DevicePath) -> dict[str, s
     chart = {"helm": f"--set engine.connector.device_path={setting.value}"}
     if path is not DevicePath.STAGED:
         chart["helm also needs"] = (
-            f"{'rdma.enabled' if path is DevicePath.RDMA else 'nixl.resources'}; see docs/deploy/direct-paths.md"
+            f"{'rdma.enabled' if path is DevicePath.RDMA else 'nixl.resources'}; see docs/deploy/gpu.md#direct-paths"
         )
     if engine is Engine.VLLM:
         return {"kv_connector_extra_config": json.dumps({"device_path": setting.value}), **chart}

@@ -1,4 +1,4 @@
-"""Measures link monitoring on soft-RoCE. docs/contributing/benchmarks/network.md has the method."""
+"""Measures link monitoring on soft-RoCE. docs/contributing/benchmarks.md#hand-offs-on-a-full-link has the method."""
 
 import argparse
 import asyncio
