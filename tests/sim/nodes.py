@@ -186,13 +186,14 @@ class WorkerNode(Service):
 
     def create_server(self, instance, text, context):
         self.instance = instance
+        server = Server(instance, text, context)
 
         def create_application(**options):
-            application = Server(instance, text, context).create_application(**options)
+            application = server.create_application(**options)
             application.middlewares.insert(0, self._log_request)
             return application
 
-        return SimpleNamespace(create_application=create_application)
+        return SimpleNamespace(create_application=create_application, leave=server.leave)
 
     @web.middleware
     async def _log_request(self, request, handler):

@@ -23,7 +23,7 @@ def connect_to(world):
     """Give routers the clock and the network of ``world``, and return a context whose end undoes that."""
     replacements = {
         "router.app.SystemClock": lambda: SimClock(world.loop),
-        "router.backends.combined.Session": lambda *_: Session(world),
+        "router.backends.combined.Session": lambda *_, **__: Session(world),
         "router.cluster.open_store": lambda directory: directory,
         "router.cluster.open_stream": lambda directory: directory if len(world.plan.router_starts) > 1 else None,
         "proto.codec.rpc.connect": lambda target, *_: Channel(world, target),

@@ -27,6 +27,7 @@ from tests.sim.store.plan import BLOCK_BYTES, draw_plan
 from tests.sim.store.run import Run
 
 _UPLOAD_SECONDS = 3.0
+_GROWTH_SECONDS = 6.0  # Before that, a new store may have too few blocks to restore a prompt.
 _ERASE_SECONDS = 10.0
 _TENANT = "a"
 
@@ -157,6 +158,7 @@ class HybridWorld(Run):
         self._tenants.append(tenant)
         if not await self.attach([tenant], 20):
             self.violate("stuck: a client cannot attach")
+        await asyncio.sleep(_GROWTH_SECONDS)
         return tenant
 
     async def _play_turn(self, tenant, pages, min_hit):

@@ -119,7 +119,7 @@ async def test_failed_step_without_failover_ends_a_stream_with_an_error_and_repe
         await wait_until_idle(*nodes)
 
 
-async def test_running_stream_survives_its_sidecar_and_a_new_request_waits_for_it(tmp_path):
+async def test_running_stream_survives_its_sidecar_and_hand_offs_resume_after_a_restart(tmp_path):
     prefill, decode = create_pair()
     async with routing(tmp_path, prefill, decode) as cluster:
         expected = join_text(stream_events(await cluster.complete(**STREAM)))
@@ -139,10 +139,10 @@ async def test_running_stream_survives_its_sidecar_and_a_new_request_waits_for_i
         await cluster.ready()
 
         await prefill.stop_sidecar()  # Its next one has another port, and so the hand-offs have another source.
-        asking = asyncio.create_task(cluster.complete(**STREAM))
-        await asyncio.sleep(0.2)
+        await wait_for(is_unready, "the router has noticed")
         await prefill.start_sidecar()
-        assert join_text(stream_events(await asking)) == expected
+        await cluster.ready()
+        assert join_text(stream_events(await cluster.complete(**STREAM))) == expected
         await wait_until_idle(prefill, decode)
 
 
