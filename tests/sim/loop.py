@@ -142,7 +142,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._later: list[tuple[float, int, _Due]] = []  # a heap; what is due at the same time runs in the order of the calls
         self._timers = 0
         self._steps = 0  # since time has passed
-        self._tasks: list[asyncio.Task[Any]] = []
+        self._tasks: dict[asyncio.Task[Any], Process | None] = {}  # Python 3.11 cannot tell a task's context.
         self.processes: list[Process] = []
         self.errors: list[str] = []
         self._is_over = False
@@ -191,7 +191,7 @@ class SimLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Task[T]:
         """Schedule a task. It ignores ``eager_start``, because a process can stop or die between any two steps."""
         task = asyncio.Task(coro, loop=self, name=None if name is None else str(name), context=context)
-        self._tasks.append(task)
+        self._tasks[task] = context.get(_PROCESS) if context is not None else current()
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
@@ -223,7 +223,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def unheard(self) -> list[str]:
         """Errors that ended a task of a process that lives, and nobody has asked for."""
-        alive = [task for task in self._tasks if not _is_dead(task.get_context().get(_PROCESS))]
+        alive = [task for task, process in self._tasks.items() if not _is_dead(process)]
         ended = [task for task in alive if task.done() and getattr(task, "_log_traceback", False)]
         return [f"a task failed unheard: {task.exception()!r}" for task in ended]
 
@@ -234,7 +234,7 @@ class SimLoop(asyncio.BaseEventLoop):
         try:
             for process in self.processes:
                 self.catch_up(process)  # who waits for what has happened long ago would not hear that it is cancelled
-            for task in self._tasks:
+            for task in list(self._tasks):
                 task.cancel()
             end = self.time() + seconds
             while self.time() < end and any(not task.done() for task in self._tasks):
