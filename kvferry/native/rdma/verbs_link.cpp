@@ -256,6 +256,7 @@ void VerbsLink::post(Rail& rail, const Job& job, const std::vector<RemoteRange>&
     if (rail.posted.empty()) rail.busy_since = rail.measured_at = now(), rail.moved = 0;
     rail.posted.push_back({job, id, std::move(pieces)});
     if (rail.queue.post(chain_.linked(), max_chain_)) fail(rail);
+    else rail.accepted_wr_id = make_wr_id(id, true);
 }
 
 // Records a slice's result. None of its work requests may still be on a NIC.
@@ -375,6 +376,7 @@ bool VerbsLink::progress() {
             if (time >= rail.abort_deadline) rail.abort_deadline = INFINITY, fail(rail);
         }
         if (rail.draining && !rail.requests) fail(rail);
+        if (rail.lacks_marker && rail.completed_wr_id >= rail.accepted_wr_id) rail.flushed = true;
         if (rail.flushed || (rail.failing && rail.queue.is_destroyed())) retire(i);
         else ++i;
     }
@@ -458,6 +460,7 @@ bool VerbsLink::poll_completions(Rail& rail) {
         }
         any = true;
         for (int i = 0; i < count; ++i) {
+            rail.completed_wr_id = seen[i].wr_id;
             if (seen[i].wr_id == kMarker) rail.flushed = true;
             else if (seen[i].status == IBV_WC_SUCCESS) {
                 Job job = std::move(rail.posted.front().job);
@@ -491,7 +494,8 @@ void VerbsLink::fail(Rail& rail) {
     marker.wr_id = kMarker;
     marker.opcode = IBV_WR_RDMA_WRITE;
     marker.send_flags = IBV_SEND_SIGNALED;
-    if (rail.queue.post(&marker)) rail.flushed = true;  // A NIC that rejects the marker has nothing outstanding.
+    // In rdma-core 46 and older, bnxt_re rejects it, although the NIC may still read slices. The last of those then stands in.
+    rail.lacks_marker = rail.queue.post(&marker) != 0;
     notify();
 }
 

@@ -97,6 +97,9 @@ private:
         bool draining = false;
         bool failing = false;
         bool flushed = false;
+        bool lacks_marker = false;     // Whether the NIC has rejected the request that marks the end of its flush.
+        uint64_t accepted_wr_id = 0;   // The last work request of the latest slice that the NIC has taken.
+        uint64_t completed_wr_id = 0;  // The latest that has completed, even with an error.
         uint64_t failed_id = 0;  // Posted::id of the first slice that failed.
         ibv_wc_status reason = IBV_WC_SUCCESS;
     };

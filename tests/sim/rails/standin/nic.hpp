@@ -105,6 +105,12 @@ struct QueuePair : ibv_qp, Object {
     int num_retries = 0;
     uint64_t timer = 0;  // Changing it cancels the pending retransmission.
     uint32_t num_receives = 0;
+
+    // As with bnxt_re in rdma-core 46 and older, these NICs reject posts once the queue pair has failed, and flush it later.
+    bool flushes_late() const { return nic->id % 2 == 0; }
+    bool has_slice() const {
+        return !unacknowledged.empty() && unacknowledged.back().request.opcode == IBV_WR_RDMA_WRITE_WITH_IMM;
+    }
 };
 
 inline std::vector<Device*> devices;

@@ -221,11 +221,21 @@ int ibv_modify_qp(ibv_qp* qp, ibv_qp_attr* attributes, int mask) {
     auto& pair = use<QueuePair>(qp);
     if (error) return error;
     pair.state = attributes->qp_state;
-    if (pair.state == IBV_QPS_ERR) enter_error_state(pair);
+    if (pair.state != IBV_QPS_ERR) return 0;
+    if (pair.flushes_late() && pair.has_slice()) {
+        call_at(now() + 20 * kMillisecond, [&pair] {
+            if (!pair.is_destroyed) enter_error_state(pair);
+        });
+    } else {
+        enter_error_state(pair);
+    }
     return 0;
 }
 
 int ibv_destroy_qp(ibv_qp* qp) {
+    auto& pair = use<QueuePair>(qp);
+    if (pair.state == IBV_QPS_ERR && pair.has_slice() && pair.nic->state == Device::present)
+        fail("a rail was given up before its NIC had flushed its slices");
     if (Gid* source = use<QueuePair>(qp).source) --source->num_users;
     return destroy<QueuePair>(qp);
 }

@@ -157,7 +157,7 @@ int post_send(ibv_qp* qp, ibv_send_wr* request, ibv_send_wr**) {
     auto& pair = use<QueuePair>(qp);
     // The doorbell of soft-RoCE is a command. That of a NIC is a store to memory, which cannot fail.
     if (pair.nic->state != Device::present) return pair.nic->id % 2 ? EIO : 0;
-    if (pair.state < IBV_QPS_RTS) return EINVAL;
+    if (pair.state < IBV_QPS_RTS || (pair.state == IBV_QPS_ERR && pair.flushes_late())) return EINVAL;
     size_t num_earlier = pair.unacknowledged.size();
     for (; request; request = request->next) {
         if (pair.state == IBV_QPS_ERR) {
