@@ -90,7 +90,7 @@ class AgeingRun(Run):
         # The simulation itself would keep every connection's buffers.
         for process in (*processes, peer.process, survivor.process):
             process._at_end.clear()
-        self.loop._tasks = [task for task in self.loop._tasks if not task.done()]
+        self.loop._tasks = {task: process for task, process in self.loop._tasks.items() if not task.done()}
 
     async def _visit(self, host, tenant):
         client = kvferry.AsyncClient(
