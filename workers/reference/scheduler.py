@@ -27,7 +27,7 @@ class Chunk:
 
     token_ids: list[int]
     first: int
-    blocks: list[int]
+    blocks: tuple[int, ...]
     sampling: SamplingParams | None
 
 
