@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from greenlet import getcurrent, greenlet
 
 from tests.sim.handoff.sockets import SocketLoop
-from tests.sim.loop import Process
+from tests.sim.loop import _PROCESS, Process
 
 
 class FreezingProcess(Process):
@@ -59,7 +59,7 @@ class ThreadLoop(SocketLoop):
 
     def create_task(self, coro, *, name=None, context=None, eager_start=None):
         task = _Task(coro, next(self._numbers), loop=self, context=context)
-        self._tasks.append(task)
+        self._tasks[task] = task.get_context().get(_PROCESS)
         return task
 
     def run_in_executor(self, executor, func, *args):
