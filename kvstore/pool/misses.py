@@ -48,6 +48,10 @@ class Misses:
         self._causes.append_all(listed, [cause] * len(listed))
         self._causes.trim(self._max_keys)
 
+    def was_evicted(self, key: BlockKey) -> bool:
+        cause = self._causes.get(key)
+        return cause is not None and _REASONS[_CAUSE.unpack_from(cause)[0]] in (MissReason.EVICTED, MissReason.EXPIRED)
+
     def apply(self, latest: Mapping[BlockKey, BlockKey | Removal | None], now: float) -> None:
         """Remember why blocks were evicted, to explain later cache misses, and forget that for blocks that were stored again.
 

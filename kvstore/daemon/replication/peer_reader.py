@@ -14,6 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
+from itertools import filterfalse
 from random import Random
 
 from kvferry.common.logs import shown
@@ -168,8 +169,10 @@ class PeerReader:
         return self._ours
 
     def _note_stale(self, peer: NodeInfo, keys: Sequence[BlockKey]) -> None:
-        detail = f"the directory listed it on {peer.address}"
-        self.lookups.misses.note(keys, MissReason.STALE_INDEX, self.state.clock.now(), detail)
+        """Blame the directory for the keys that a peer lacks, unless this store's own eviction explains their miss."""
+        misses = self.lookups.misses
+        unexplained = filterfalse(misses.was_evicted, keys)
+        misses.note(unexplained, MissReason.STALE_INDEX, self.state.clock.now(), f"the directory listed it on {peer.address}")
 
     async def _read_offers(self, wanted: StripedRead, offers: Sequence[Offer]) -> None:
         """Read from the peers of ``offers`` for as long as that extends the cached prefix."""

@@ -15,7 +15,7 @@ import numpy.typing as npt
 import pytest
 
 from kvferry.config import PathPolicy
-from kvferry.control import Acquire, Announce
+from kvferry.control import Acquire, Announce, EvictPrompt
 from kvferry.errors import PeerUnavailableError, StaleGrantError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
@@ -170,6 +170,20 @@ async def test_blocks_that_a_peer_has_lost_are_recomputed(tmp_path: FilePath) ->
         assert missed(here, "r") == [(3, 3, MissReason.STALE_INDEX), (6, 1, MissReason.NEVER_STORED)]
         assert (await worker.acquire(OwnerId("other"), 2, KEYS[9:11])).cached_blocks == 0
         assert (await here.status()).reads == (ReadCount("complete", Path.SHM, 1, 3),)
+
+
+async def test_stale_directory_entry_does_not_hide_a_local_eviction(tmp_path: FilePath) -> None:
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)),
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        await store(worker, "chat", KEYS[:3], seed=1)
+        assert await worker.call(api.EVICT_PROMPT, EvictPrompt(KEYS[2].hex())) == 3
+        await worker.acquire(OwnerId("unlisted"), 5, KEYS[:5])
+        PLACES.append(Replica(there.node.address, 5))
+        await worker.acquire(OwnerId("r"), 5, KEYS[:5])
+        assert missed(here, "r") == [(0, 3, MissReason.EVICTED), (3, 2, MissReason.STALE_INDEX)]
 
 
 async def test_fetch_from_a_peer_is_a_cache_miss_if_its_write_access_to_the_destination_is_revoked(
