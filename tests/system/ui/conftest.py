@@ -17,11 +17,21 @@ def browser():
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("ui")
+    with _start_cluster(tmp_path_factory.mktemp("ui")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def unused_cluster(tmp_path_factory):
+    """A cluster whose totals start at 0. Those of the shared one can still grow after a test, with the next health check."""
+    with _start_cluster(tmp_path_factory.mktemp("unused")) as cluster:
+        yield cluster
+
+
+def _start_cluster(folder):
     # A pool has 512 blocks, so that each cell of the overview is one block.
     flags = ("--prefill=2", "--pool-bytes=6MiB", "--quota=capped=25%", f"--admin-key={ADMIN_KEY}")
-    with started(write_model(folder / f"model{MARKUP}", context=1024), folder / "run", *flags, mock=True, cls=Cluster) as cluster:
-        yield cluster
+    return started(write_model(folder / f"model{MARKUP}", context=1024), folder / "run", *flags, mock=True, cls=Cluster)
 
 
 @pytest.fixture

@@ -9,11 +9,14 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.service import Reply
 from kvferry.router.misses.causes import Cause, Miss
+from tests.system.e2e.cluster_process import wait_until
 from tests.system.ui.cluster import BLOCK_TOKENS
 from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 
 
-def test_first_screen_shows_health_savings_and_predictions(browser, cluster, tmp_path):
+def test_first_screen_shows_health_savings_and_predictions(browser, unused_cluster, tmp_path):
+    cluster = unused_cluster
+
     def count_saved():
         saved = cluster.http.post(f"{cluster.url}/admin/api/GetSavings", json={}).json()["saved"]
         return {each["name"]: int(each["numTokens"]) for each in saved}
@@ -21,10 +24,10 @@ def test_first_screen_shows_health_savings_and_predictions(browser, cluster, tmp
     first = cluster.store("savings", 6)
     copy = {"prefix": {"text": first.prompt}, "destination": first.other}
     cluster.http.post(f"{cluster.url}/admin/api/MigratePrefix", json=copy, headers={"x-api-key": ADMIN_KEY}).raise_for_status()
-    before = count_saved()
     cluster.store("savings", 8)
-    num_saved = before["memory"] + 6 * BLOCK_TOKENS
-    assert count_saved() == before | {"memory": num_saved}
+    num_saved = 6 * BLOCK_TOKENS
+    wait_until(lambda: any(count_saved().values()), 60, "a health check has read the hit")
+    assert count_saved() == {"engine": 0, "memory": num_saved, "disk": 0, "peer": 0, "objects": 0}
     metrics = cluster.http.get(f"{cluster.url}/metrics").text
     assert re.search(rf'^kvferry_fleet_saved_tokens_total\{{.*source="memory"\}} {num_saved}.0$', metrics, re.MULTILINE)
     assert re.search(r'^kvferry_fleet_lost_seconds_total\{cause="never_stored",.*seen_by="store"', metrics, re.MULTILINE)
