@@ -3024,7 +3024,6 @@ class CacheLookup(_message.Message):
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     BLOCK_TOKENS_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
-    NOT_COMPARED_FIELD_NUMBER: _builtins.int
     RESTORED_BLOCKS_FIELD_NUMBER: _builtins.int
     RESTORE_SECONDS_FIELD_NUMBER: _builtins.int
     instance: _builtins.str
@@ -3034,8 +3033,6 @@ class CacheLookup(_message.Message):
     tenant: _builtins.str
     age_seconds: _builtins.float
     block_tokens: _builtins.int
-    not_compared: _builtins.str
-    """Why other tenants and models were not searched for the missed blocks."""
     restore_seconds: _builtins.float
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LookupOutcome]: ...
@@ -3053,13 +3050,12 @@ class CacheLookup(_message.Message):
         age_seconds: _builtins.float = ...,
         block_tokens: _builtins.int = ...,
         parts: _abc.Iterable[Global___LookupOutcome] | None = ...,
-        not_compared: _builtins.str = ...,
         restored_blocks: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         restore_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "block_tokens", b"block_tokens", "instance", b"instance", "not_compared", b"not_compared", "parts", b"parts", "request_id", b"request_id", "restore_seconds", b"restore_seconds", "restored_blocks", b"restored_blocks", "stage", b"stage", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "block_tokens", b"block_tokens", "instance", b"instance", "parts", b"parts", "request_id", b"request_id", "restore_seconds", b"restore_seconds", "restored_blocks", b"restored_blocks", "stage", b"stage", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

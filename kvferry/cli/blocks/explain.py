@@ -68,7 +68,6 @@ def _to_json(lookup: pb.CacheLookup) -> dict[str, Any]:
         "namespace": lookup.tenant,
         "age_seconds": lookup.age_seconds,
         "block_tokens": lookup.block_tokens or None,
-        "not_compared": None,
         "parts": [
             {
                 "first": part.first_block,

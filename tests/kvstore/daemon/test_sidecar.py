@@ -181,7 +181,6 @@ async def test_blocks_command_accepts_sidecar_names_and_vllm_response_ids(tmp_pa
         for given, name in [*recorded.items(), ("cmpl-c5-0-ffffffff", recorded["cmpl-c5"])]:
             explained = await run("explain", given)
             assert [each["request"] for each in explained] == [name]
-            assert explained[0]["not_compared"] is None, "another rank is not another model"
         for partial in ("cmpl-c", "cmpl", "5"):
             with pytest.raises(NotFoundError, match="no node has a record"):
                 await run("explain", partial)

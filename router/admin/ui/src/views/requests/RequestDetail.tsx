@@ -25,7 +25,7 @@ const REFRESH_SECONDS = 30;
 
 const isHit = (part: LookupOutcome): boolean => part.outcome === "found";
 
-function Lookup({ lookup: { instance, stage, parts, notCompared } }: { lookup: CacheLookup }) {
+function Lookup({ lookup: { instance, stage, parts } }: { lookup: CacheLookup }) {
   const count = (some: LookupOutcome[]) => sum(some, (part) => part.numBlocks);
   return (
     <li class="lookup">
@@ -53,7 +53,6 @@ function Lookup({ lookup: { instance, stage, parts, notCompared } }: { lookup: C
           </span>
         </p>
       ))}
-      {notCompared && <p class="muted">{formatSentence(notCompared)}</p>}
     </li>
   );
 }
