@@ -17,7 +17,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.proto import types_pb2
 from kvferry.proto.codec import shared
-from kvferry.transfer.exchange.messages import Call
+from kvferry.transfer.exchange.messages import Call, Send
 from kvferry.types import Epoch, GrantId, NodeAddress, RequestId
 
 _MAX_POOLS = 1024
@@ -41,7 +41,8 @@ def encode_pool(ticket: Ticket) -> bytes:
 
 def decode_ticket(call: Call) -> Ticket | None:
     """Undo :func:`encode_pool`. Raises ProtocolError if a number would not fit its unsigned field in the RPCs."""
-    return None if call.grant is None else join_ticket(call.grant, call.pool, call.request.pieces)
+    pieces = call.request.pieces if type(call.request) is Send else ()
+    return None if call.grant is None else join_ticket(call.grant, call.pool, pieces)
 
 
 def join_ticket(grant: Grant, pool: bytes, pieces: Sequence[Piece] = ()) -> Ticket:

@@ -26,11 +26,11 @@ read_layout = lru_cache(_MAX_LAYOUTS)(Layout.from_json)
 """Parses and memoizes the JSON layout of a KV cache that a rank makes available for GPU-to-GPU transfers."""
 
 
-def find_obstacle(exposed: m.Exposed | None, request: m.Request, ticket: Ticket | None) -> str:
+def find_obstacle(exposed: m.Exposed | None, request: m.Send, ticket: Ticket) -> str:
     """Return why a prefill rank cannot serve a request for a GPU-to-GPU transfer, or an empty string if it can."""
     if exposed is None or request.path not in exposed.paths:
         return "the sending rank does not offer it; see its device_path and its log"
-    if ticket is None or request.pieces or request.is_redundant or request.action is not m.Action.SEND:
+    if request.pieces or request.is_redundant:
         return "the request is not for whole blocks"
     if request.view and (ticket.grant.cached_tokens, ticket.grant.tokens) != (0, _count_tokens(exposed, ticket)):
         return "the request is not for whole blocks"
@@ -40,7 +40,7 @@ def find_obstacle(exposed: m.Exposed | None, request: m.Request, ticket: Ticket 
 
 
 def make_pattern_offer(
-    key: int, probe: m.Request, ticket: Ticket, block_tokens: int, spare: int, group: int = 0
+    key: int, probe: m.Send, ticket: Ticket, block_tokens: int, spare: int, group: int = 0
 ) -> tuple[m.Offer, m.Pages, m.Resident]:
     """Return the messages that announce known test data as if it were a prompt's KV, to verify a GPU-to-GPU path.
 

@@ -22,7 +22,6 @@ from kvferry.errors import InternalError, KvferryError, ProtocolError
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import fills, sends
-from kvferry.transfer.exchange.actions import Return, read_action
 from kvferry.transfer.exchange.loans import Loans
 from kvferry.transfer.exchange.messages import (
     Answer,
@@ -35,6 +34,8 @@ from kvferry.transfer.exchange.messages import (
     Released,
     Reply,
     Request,
+    Return,
+    Send,
     ToRank,
     Withdraw,
 )
@@ -174,18 +175,16 @@ class Exchange:
         if self._error is not None:
             reply(Answer(error=self._error))
             return lambda: None
-        call = next(self._numbers)
-        try:
-            action = read_action(call, request, ticket)
-        except ProtocolError as error:
-            reply(Answer(error=error))
+        if isinstance(request, Send) != (ticket is not None):
+            reply(Answer(error=make_refusal(request.name, "only a request for KV has a ticket")))
             return lambda: None
-        if isinstance(action, Return):
-            self._serial.run(self._loans.end, action.returned)
+        if isinstance(request, Return):
+            self._serial.run(self._loans.end, request.returned)
             reply(Answer())
             return lambda: None
+        call = next(self._numbers)
         self._replies[call] = reply
-        self._serial.run(self._step_offers, action)
+        self._serial.run(self._step_offers, sends.Requested(call, request, ticket))
         self._keep_ticking()
         if call in self._pushes and not (self._delays_releases or announces_more(request)):
             # The timer starts here because the event loop is awake. The thread that ends the transfer would have to wake it.

@@ -28,7 +28,7 @@ from kvferry.errors import (
     ProtocolError,
 )
 from kvferry.handoff import HandoffReport, Ticket
-from kvferry.transfer.exchange.messages import Action, Answer, Arrived, Cancel, Fill, Request
+from kvferry.transfer.exchange.messages import Answer, Arrived, Cancel, Decline, Fill, Request, Send
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import Tick
 from kvferry.transfer.exchange.unfinished import Unfinished
@@ -121,6 +121,7 @@ Command: TypeAlias = OpenGrant | RevokeGrant | StartCall | CancelCall | Arrived 
 
 class _Fill(Struct, eq=False):
     order: Fill
+    sends: list[Send]  # The requests for KV, which only a fill with a grant has.
     deadline: float
     state: FillState = FillState.OPENING
     # Maps each prefill rank that has not sent its final response to the number of blocks that it can supply so far in each KV
@@ -191,7 +192,7 @@ class FillTable:
         A long prompt's KV is fetched with several requests in turn. Between two of them nothing is in flight, so the prefill
         ranks would not otherwise notice the exit.
         """
-        return [(address, replace(request, action=Action.DECLINE)) for address, request in self._unfinished.list_values()]
+        return [(address, request.derive(Decline)) for address, request in self._unfinished.list_values()]
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the internal state is inconsistent."""
@@ -208,13 +209,14 @@ class FillTable:
             error = OverloadedError(f"{_MAX_FILLS} receives are in flight", where=WHERE, hint="Retry later.")
             self._commands.append(Answer(order.id, error=error))
             return
-        fill = self._fills[order.id] = _Fill(order, now + order.sources[0][1].seconds + _GRACE_SECONDS)
+        sends = [request for _, request in order.sources if type(request) is Send]
+        if len(sends) != (0 if order.receive is None else len(order.sources)):
+            raise ProtocolError("the rank sent a fill whose requests do not fit its grant", where=WHERE)
+        fill = self._fills[order.id] = _Fill(order, sends, now + order.sources[0][1].seconds + _GRACE_SECONDS)
         for address, request in order.sources:
             self._unfinished.note(request, (address, request), address)
         if order.receive is not None:
-            self._commands.append(
-                OpenGrant(order.id, order.receive, order.path, order.reports_progress, order.sources[0][1].view)
-            )
+            self._commands.append(OpenGrant(order.id, order.receive, order.path, order.reports_progress, sends[0].view))
         else:
             self._move(fill, FillEvent.CLOSED)
             self._call(fill, None)
@@ -228,7 +230,7 @@ class FillTable:
         for source, (address, request) in enumerate(fill.order.sources):
             # A redundant request asks its prefill rank for no KV, because other ranks supply it. It is still sent, so that the
             # rank can free its blocks, but the transfer does not wait for the response.
-            if not request.is_redundant:
+            if not (type(request) is Send and request.is_redundant):
                 fill.pending[source] = ()
             self._commands.append(StartCall(fill.order.id, source, address, request, ticket))
 
@@ -240,7 +242,7 @@ class FillTable:
         """
         order = fill.order
         first = max(fill.reported_token, order.receive.cached_tokens if order.receive else 0)
-        if 2 * (arrived.end_token - first) >= max([each.segment_blocks * each.block_tokens for _, each in order.sources]):
+        if 2 * (arrived.end_token - first) >= max([each.segment_blocks * each.block_tokens for each in fill.sends]):
             fill.reported_token = arrived.end_token
             self._commands.append(arrived)
 
@@ -299,7 +301,7 @@ class FillTable:
             tokens = tokens + answer.tokens
         # If the decode rank fell back from GPU-to-GPU transfers to host memory, add its reason to the transfer reports. The
         # prefill sidecar writes those reports, and may have left it out.
-        if detail := order.sources[0][1].detail:
+        if fill.sends and (detail := fill.sends[0].detail):
             reports = tuple([_explain(report, detail) for report in reports])
         if order.num_bytes and (nbytes := sum([report.bytes for report in reports])) != order.num_bytes:
             what = f"the sources of {order.sources[0][1].name} sent {nbytes} of {order.num_bytes} bytes"

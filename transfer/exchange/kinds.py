@@ -10,7 +10,7 @@ from typing import Protocol
 
 from kvferry.common.protocol.digest import find_mismatch
 from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError, PeerUnavailableError, ProtocolError
-from kvferry.transfer.exchange.messages import Kind, Offer, Request
+from kvferry.transfer.exchange.messages import Kind, KvRequest, Offer, Send
 from kvferry.transfer.exchange.reading import WHERE, make_ended_error, make_refusal
 from kvferry.types import RequestId
 
@@ -31,17 +31,17 @@ class Policy(Protocol):
     returns_reports: bool
     has_cached_prefix: bool
 
-    def count_readers(self, offer: Offer, request: Request) -> int:
+    def count_readers(self, offer: Offer, request: KvRequest) -> int:
         """Return how many decode ranks must receive a prompt's KV before the prefill rank may free it."""
 
-    def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
+    def find_intrusion(self, offer: Offer, request: Send, requested: Container[tuple[int, int]]) -> KvferryError | None:
         """Return an error if the requesting decode rank must not receive this prompt's KV, otherwise None.
 
         ``offer`` describes the KV that the prefill rank holds. ``requested`` lists the earlier requests for it, so that a
         duplicate can be refused. A prompt can be requested in several parts, so each entry is (decode rank index, part index).
         """
 
-    def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:
+    def require_same_kv(self, offer: Offer, request: KvRequest, ours: int, theirs: int, *, wants_kv: bool) -> None:
         """Raise KvferryError unless the KV that the decode rank requests matches the KV that the prefill rank has.
 
         ``ours`` is the prefill rank's block size in tokens, and ``theirs`` the decode rank's.
@@ -63,17 +63,17 @@ class _VllmPolicy:
     returns_reports = False
     has_cached_prefix = True
 
-    def count_readers(self, offer: Offer, request: Request) -> int:
+    def count_readers(self, offer: Offer, request: KvRequest) -> int:
         return max(1, request.num_readers)
 
-    def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
+    def find_intrusion(self, offer: Offer, request: Send, requested: Container[tuple[int, int]]) -> KvferryError | None:
         if request.reader >= self.count_readers(offer, request):
             hint = "The router must forward kv_transfer_params unchanged."
             return make_refusal(offer.name, "the requested KV heads belong to another rank", hint)
         is_repeated = (request.reader, request.number) in requested
         return make_refusal(offer.name, "another engine has requested it") if is_repeated else None
 
-    def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:
+    def require_same_kv(self, offer: Offer, request: KvRequest, ours: int, theirs: int, *, wants_kv: bool) -> None:
         if (wants_kv or request.digest) and (mismatch := find_mismatch(offer.digest, request.digest)):
             raise make_refusal(offer.name, mismatch.why, mismatch.hint)
 
@@ -93,13 +93,13 @@ class _ClientPolicy:
     returns_reports = True
     has_cached_prefix = False
 
-    def count_readers(self, offer: Offer, request: Request) -> int:
+    def count_readers(self, offer: Offer, request: KvRequest) -> int:
         return offer.num_readers
 
-    def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
+    def find_intrusion(self, offer: Offer, request: Send, requested: Container[tuple[int, int]]) -> KvferryError | None:
         return None  # The receivers of a Python client's hand-off do not identify themselves, so any request is accepted.
 
-    def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:
+    def require_same_kv(self, offer: Offer, request: KvRequest, ours: int, theirs: int, *, wants_kv: bool) -> None:
         for error, field, sent, wanted in (
             (FingerprintMismatchError, "weight_version", offer.weight_version, request.weight_version),
             (LayoutMismatchError, "block_tokens", ours, theirs),

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Annotated, TypeAlias
+from typing import Annotated, Any, TypeAlias, TypeVar
 
 from msgspec import Meta, Struct
 
@@ -31,6 +31,7 @@ MAX_DETAIL = 512
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_BLOCKS)]
 Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=1e12)]
 Detail: TypeAlias = Annotated[str, Meta(max_length=MAX_DETAIL)]
+Note: TypeAlias = Annotated[bytes, Meta(max_length=1 << 16)]
 
 
 class Message(Struct, frozen=True, omit_defaults=True, tag_field="t"):
@@ -56,32 +57,10 @@ class Kind(IntEnum):
     """
 
 
-class Action(IntEnum):
-    """The operation that a decode rank requests from a prefill rank. :mod:`.actions` defines a class for each operation."""
-
-    SEND = 0
-    """Write KV into the destination blocks that come with the request."""
-    WATCH = 1
-    """Send a progress update whenever more of the prompt's blocks become available, up to ``Request.end_block``."""
-    AWAIT_START = 2
-    """Respond once the prompt's prefill has started. Cancelling this request, unlike any other, does not end the hand-off."""
-    NOTIFY = 3
-    DECLINE = 4
-    RENEW = 5
-    """Keep the KV for longer. With ``load_tokens``, the decode rank has queued its load, and the KV is freed if it is lost."""
-    RETURN = 6
-    """Report that the decode rank has finished reading the prefill rank's blocks by NIXL."""
-    FINISH = 7
-    """Tell the prefill side that a decode rank needs no more of this prompt's KV, from any KV cache group.
-
-    The response carries any extra bytes that the prefill rank has attached to the hand-off, such as the first output token.
-    """
-
-
 class Loan(Struct, frozen=True, omit_defaults=True):
     """Lets a decode rank read the KV of tokens [first, end) from ``blocks`` of the prefill rank's cache, by NIXL.
 
-    The prefill rank may reuse the blocks at any time. After reading, the decode rank must therefore send :class:`Returned`, and
+    The prefill rank may reuse the blocks at any time. After reading, the decode rank must therefore send :class:`Return`, and
     may use the KV only if the prefill sidecar responds with success.
 
     Attributes:
@@ -111,82 +90,20 @@ class Returned(Struct, frozen=True, omit_defaults=True):
     failure: Detail = ""
 
 
-class Request(Message, frozen=True, tag=1):
-    """A decode rank's request to one prefill rank, usually for a prompt's KV.
-
-    A prompt that is staged through host memory may be requested in several *segments*. A *packed* request lists ``pieces``, which
-    are some heads of a layer, instead of whole blocks.
+class BaseRequest(Message, frozen=True):
+    """What every request to a prefill rank has: the hand-off's name, the rank and a timeout in ``seconds``.
 
     Attributes:
         local_rank: Selects the sending rank of a Python ``Client``. It is None between vLLM engines, which use ``rank`` and
             ``dp_rank``.
         rank: The prefill rank: its pipeline stage times the tensor-parallel size, plus its tensor-parallel rank.
-        early: Whether the prefill may not have started yet.
-        digest: Identifies the prompt as the decode rank sees it.
-        reader: This request's index among the ``num_readers`` that the prefill rank receives for the prompt.
-        is_redundant: Whether another rank sends the same KV, so that this one only releases its copy.
-        num_missing: The number of trailing blocks to send from each KV cache group.
-        block_tokens: The decode rank's block size.
-        num_blocks: The decode rank's block count for the whole prompt, or 0 in a packed request.
-        num_cached: How many of those blocks the decode rank already has.
-        number: The index of the segment that this request asks for.
-        num_segments: The approximate number of segments, or 0 if the decode rank receives straight into its cache.
-        first_block: The index, among the decode rank's blocks of the prompt, of the first destination block.
-        end_block: The number of leading blocks that a WATCH request waits for, or that contain a packed request's pieces. 0
-            stands for the whole prompt.
-        seconds: The timeout of this request.
-        trace: W3C trace headers.
-        path: RDMA or NIXL for a GPU-to-GPU transfer, and otherwise STAGED.
-        transfer_seconds: The timeout of each GPU-to-GPU transfer that serves this request.
-        is_probe: Whether to send a known test pattern, which verifies a GPU-to-GPU path, instead of a prompt's KV.
-        token: The ID that the prefill rank's cache had during that test. A different ID shows that the rank has restarted.
-        detail: Why the decode rank receives through host memory although it is configured for a GPU-to-GPU path.
-        segment_blocks: If set, the request spans several segments of this many blocks, which the sender stages one at a time.
-        view: The index of the set of cache arrays that holds the destination blocks. Unless it is 0, those blocks receive the
-            last blocks of the sender's block table for that cache group, or the last before ``end_block``.
-        end_token: If set, a packed request's pieces lie in this many leading tokens of the full-attention cache groups.
-        load_tokens: The size by which the decode rank orders this hand-off among others, or 0 if it does not.
-        is_owed: Whether the decode rank sends this request out of that order, so that the hand-off does not starve.
-        queue_seconds: How long the hand-off has waited on the decode rank since its previous request.
-        follows_trial: Whether the rank has staged some blocks only to time that path, so that no more need be copied ahead.
     """
 
     name: Annotated[RequestId, Meta(max_length=8 * MAX_NAME)]
-    action: Action = Action.SEND
     local_rank: Count | None = None
     rank: Count = 0
     dp_rank: Count = 0
-    early: bool = False
-    digest: bytes = b""
-    weight_version: str = ""
-    note: Annotated[bytes, Meta(max_length=1 << 16)] = b""
-    reader: Count = 0
-    num_readers: Count = 0
-    is_redundant: bool = False
-    block_tokens: Count = 0
-    num_blocks: Count = 0
-    num_cached: Count = 0
-    num_missing: tuple[Count, ...] = ()
-    number: Count = 0
-    num_segments: Count = 0
-    first_block: Count = 0
-    end_block: Count = 0
-    pieces: tuple[Piece, ...] = ()
     seconds: Seconds = 30.0
-    trace: dict[str, str] | None = None
-    path: DevicePath = DevicePath.STAGED
-    transfer_seconds: Seconds = 30.0
-    is_probe: bool = False
-    token: int = 0
-    returned: Returned | None = None
-    detail: Detail = ""
-    segment_blocks: Count = 0
-    view: Count = 0
-    end_token: Count = 0
-    load_tokens: Annotated[int, Meta(ge=0)] = 0
-    is_owed: bool = False
-    queue_seconds: Seconds = 0.0
-    follows_trial: bool = False
 
     @property
     def kind(self) -> Kind:
@@ -195,6 +112,141 @@ class Request(Message, frozen=True, tag=1):
         It is inferred from ``local_rank``, which vLLM leaves unset.
         """
         return Kind.VLLM if self.local_rank is None else Kind.CLIENT
+
+    def derive(self, action: type[_R], **fields: Any) -> _R:
+        """Return a request of another type, with ``fields`` and otherwise the values that both types have."""
+        shared = {name: getattr(self, name) for name in action.__struct_fields__ if name in self.__struct_fields__}
+        return action(**shared | fields)
+
+
+_R = TypeVar("_R", bound=BaseRequest)
+
+
+class OfferRequest(BaseRequest, frozen=True):
+    """A request that is answered only once its offer exists. All others are answered at once.
+
+    Attributes:
+        early: Whether the prefill may not have started yet. Otherwise a missing offer is an error.
+        trace: W3C trace headers.
+    """
+
+    early: bool = False
+    note: Note = b""
+    trace: dict[str, str] | None = None
+
+
+class AwaitStart(OfferRequest, frozen=True, tag=50):
+    """A router's request for a response once the prefill has started. Cancelling it does not end the hand-off."""
+
+
+class KvRequest(OfferRequest, frozen=True):
+    """A request that describes the KV that a decode rank needs. If that is not the offer's, the hand-off fails.
+
+    Attributes:
+        digest: Identifies the prompt as the decode rank sees it.
+        reader: This request's index among the ``num_readers`` that the prefill rank receives for the prompt.
+        block_tokens: The decode rank's block size.
+        num_blocks: The decode rank's block count for the whole prompt, or 0 if it requests pieces of blocks.
+        num_cached: How many of those blocks the decode rank already has.
+        num_missing: The number of trailing blocks that it lacks in each KV cache group.
+    """
+
+    digest: bytes = b""
+    weight_version: str = ""
+    reader: Count = 0
+    num_readers: Count = 0
+    block_tokens: Count = 0
+    num_blocks: Count = 0
+    num_cached: Count = 0
+    num_missing: tuple[Count, ...] = ()
+
+
+class Watch(KvRequest, frozen=True, tag=51):
+    """Requests a response whenever the prefill rank can supply more blocks, up to ``end_block``. 0 stands for all."""
+
+    end_block: Count = 0
+
+
+class Send(KvRequest, frozen=True, tag=52):
+    """Requests that KV be written into the grant that comes with this request.
+
+    A prompt that is staged through host memory may be requested in several *segments*. A *packed* request lists ``pieces``, which
+    are some heads of a layer, instead of whole blocks.
+
+    Attributes:
+        is_redundant: Whether another rank sends the same KV, so that this one only releases its copy.
+        number: The index of the segment that this request asks for.
+        num_segments: The approximate number of segments, or 0 if the decode rank receives straight into its cache.
+        segment_blocks: If set, the request spans several segments of this many blocks, which the sender stages one at a time.
+        first_block: The index, among the decode rank's blocks of the prompt, of the first destination block.
+        end_block: The number of leading blocks that contain a packed request's pieces. 0 stands for the whole prompt.
+        end_token: If set, a packed request's pieces lie in this many leading tokens of the full-attention cache groups.
+        path: RDMA or NIXL for a GPU-to-GPU transfer, and otherwise STAGED.
+        view: The index of the set of cache arrays that holds the destination blocks. Unless it is 0, those blocks receive the
+            last blocks of the sender's block table for that cache group, or the last before ``end_block``.
+        transfer_seconds: The timeout of each GPU-to-GPU transfer that serves this request.
+        is_probe: Whether to send a known test pattern, which verifies a GPU-to-GPU path, instead of a prompt's KV.
+        token: The ID that the prefill rank's cache had during that test. A different ID shows that the rank has restarted.
+        follows_trial: Whether the rank has staged some blocks only to time that path, so that no more need be copied ahead.
+        detail: Why the decode rank receives through host memory although it is configured for a GPU-to-GPU path.
+        load_tokens: The size by which the decode rank orders this hand-off among others, or 0 if it does not.
+        is_owed: Whether the decode rank sends this request out of that order, so that the hand-off does not starve.
+        queue_seconds: How long the hand-off has waited on the decode rank since its previous request.
+    """
+
+    is_redundant: bool = False
+    number: Count = 0
+    num_segments: Count = 0
+    segment_blocks: Count = 0
+    first_block: Count = 0
+    end_block: Count = 0
+    pieces: tuple[Piece, ...] = ()
+    end_token: Count = 0
+    path: DevicePath = DevicePath.STAGED
+    view: Count = 0
+    transfer_seconds: Seconds = 30.0
+    is_probe: bool = False
+    token: int = 0
+    follows_trial: bool = False
+    detail: Detail = ""
+    load_tokens: Annotated[int, Meta(ge=0)] = 0
+    is_owed: bool = False
+    queue_seconds: Seconds = 0.0
+
+
+class Finish(KvRequest, frozen=True, tag=53):
+    """Reports that a decode rank needs no more of a prompt's KV.
+
+    Once the prefill rank can supply all blocks, the response carries the hand-off's metadata, such as the first output token.
+    """
+
+
+class Notify(BaseRequest, frozen=True, tag=54):
+    """Delivers ``note``, opaque bytes from a decode rank, to a prefill rank from which it needs no KV."""
+
+    note: Note = b""
+
+
+class Decline(BaseRequest, frozen=True, tag=55):
+    """Cancels a hand-off, even if the prefill rank has not offered its KV yet."""
+
+
+class Renew(BaseRequest, frozen=True, tag=56):
+    """Keeps a computed prompt's KV for another ``Offer.keep_seconds``.
+
+    ``is_queued`` says that the decode rank has queued its load, so that the KV is freed if that rank is lost.
+    """
+
+    is_queued: bool = False
+
+
+class Return(BaseRequest, frozen=True, kw_only=True, tag=57):
+    """Ends a :class:`Loan`."""
+
+    returned: Returned
+
+
+Request: TypeAlias = AwaitStart | Watch | Send | Finish | Notify | Decline | Renew | Return
 
 
 class Call(Message, frozen=True, tag=2):
@@ -287,7 +339,7 @@ class Offer(Message, frozen=True, tag=11):
         num_readers: How many decode ranks will read the KV. Only a Python ``Client`` sets it; in vLLM, each request states it.
         is_reusable: Whether a request that arrives after the hand-off has succeeded may wait for the next offer of this name.
         is_repeat: Whether the engine has offered this prompt before, and has preempted its prefill since.
-        needs_pieces: Whether requests must list parts of blocks (``Request.pieces``) instead of whole blocks. GPU-to-GPU requests
+        needs_pieces: Whether requests must list parts of blocks (``Send.pieces``) instead of whole blocks. GPU-to-GPU requests
             for a single cache group are exempt.
         packing_obstacle: If set, the reason why requests for parts of blocks are refused.
         detail: Why this rank sends in a slower way than configured. It is added to the transfer reports.

@@ -16,9 +16,9 @@ from kvferry.errors import (
     DeadlineExceededError,
     KvferryError,
 )
+from kvferry.handoff import Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.actions import AwaitStart, Decline, Finish, Notify, Renew, Send, Watch
 from kvferry.transfer.exchange.direct import (
     find_obstacle,
     make_path_error,
@@ -33,6 +33,7 @@ from kvferry.transfer.exchange.sends import (
     Command,
     OnResponse,
     PushEnded,
+    Requested,
     SendState,
     Tick,
 )
@@ -132,25 +133,41 @@ class OfferTable:
             if offer.sends:
                 self._matcher.advance_all(offer)
 
-    def _take_send(self, action: Send) -> None:
-        request = action.request
+    def _take_request(self, event: Requested) -> None:
+        request = event.request
+        if type(request) is m.Send and event.ticket is not None:
+            self._take_send(event.call, request, event.ticket)
+            return
+        if isinstance(request, m.OfferRequest):
+            self._matcher.admit(event.call, request)
+            return
+        if type(request) is m.Notify:
+            self._matcher.pass_note(request.kind, request.name, request.note)
+        elif type(request) is m.Decline:
+            self._book.decline(request.kind, request.name, "receiver")
+        elif type(request) is m.Renew and (offer := self._book.by_name.get(request.name)) is not None:
+            offer.calls.append(event.call)
+            self._book.renew(offer)
+        self._outbox.respond(event.call, Answer())
+
+    def _take_send(self, call: int, request: m.Send, ticket: Ticket) -> None:
         if request.path is not DevicePath.STAGED or request.view:
             exposed = self.exposed.get(request.view)
-            if obstacle := find_obstacle(exposed, request, action.ticket):
-                self._outbox.respond(action.call, Answer(error=make_path_error(request.path, obstacle), may_retry=True))
+            if obstacle := find_obstacle(exposed, request, ticket):
+                self._outbox.respond(call, Answer(error=make_path_error(request.path, obstacle), may_retry=True))
                 return
             if request.is_probe and exposed:
-                self._offer_pattern(action, exposed)
-        self._matcher.admit(action, action.ticket)
+                self._offer_pattern(request, ticket, exposed)
+        self._matcher.admit(call, request, ticket)
 
-    def _offer_pattern(self, probe: Send, exposed: m.Exposed) -> None:
+    def _offer_pattern(self, probe: m.Send, ticket: Ticket, exposed: m.Exposed) -> None:
         """Offer the known bytes with which a peer tests a GPU-to-GPU path, so that they are sent like a prompt's KV."""
-        if self.has_offer(probe.request.name) or len(self._requests.by_call) >= MAX_REQUESTS:
+        if self.has_offer(probe.name) or len(self._requests.by_call) >= MAX_REQUESTS:
             return
         terms, pages, resident = make_pattern_offer(
             key=0,
-            probe=probe.request,
-            ticket=probe.ticket,
+            probe=probe,
+            ticket=ticket,
             block_tokens=self._block_tokens,
             spare=exposed.spare,
             group=exposed.group,
@@ -159,20 +176,6 @@ class OfferTable:
             self._book.update(offer, pages)
             self._book.update(offer, resident)
             self._matcher.advance_all(offer)
-
-    def _take_notify(self, action: Notify) -> None:
-        self._matcher.pass_note(action.kind, action.name, action.note)
-        self._outbox.respond(action.call, Answer())
-
-    def _take_decline(self, action: Decline) -> None:
-        self._book.decline(action.kind, action.name, "receiver")
-        self._outbox.respond(action.call, Answer())
-
-    def _take_renew(self, action: Renew) -> None:
-        if (offer := self._book.by_name.get(action.name)) is not None:
-            offer.calls.append(action.call)
-            self._book.renew(offer)
-        self._outbox.respond(action.call, Answer())
 
     def _cancel(self, event: Cancelled) -> None:
         if (send := self._requests.by_call.get(event.call)) is not None:
@@ -194,15 +197,8 @@ class OfferTable:
 
 
 _HANDLERS: dict[type, Callable[[OfferTable, Any], object]] = {
-    # The requests of peers.
-    Send: OfferTable._take_send,
-    Watch: lambda table, action: table._matcher.admit(action),
-    Finish: lambda table, action: table._matcher.admit(action),
-    AwaitStart: lambda table, action: table._matcher.admit(action),
-    Notify: OfferTable._take_notify,
-    Decline: OfferTable._take_decline,
-    Renew: OfferTable._take_renew,
     # I/O events.
+    Requested: OfferTable._take_request,
     PushEnded: lambda table, event: table._deliveries.end_push(event),
     Cancelled: OfferTable._cancel,
     Tick: OfferTable._expire,

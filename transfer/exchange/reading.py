@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from kvferry.errors import KvferryError, LayoutMismatchError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import Ticket
-from kvferry.transfer.exchange.messages import MAX_BLOCKS, Offer, Request
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, KvRequest, Offer, Send
 from kvferry.types import RequestId
 
 # Decode ranks compare these two causes, so do not reword them.
@@ -59,15 +59,17 @@ class Reading(Struct, frozen=True):
         return runs
 
 
-def locate(offer: Offer, block_tokens: int, request: Request, ticket: Ticket | None) -> Reading:
+def locate(offer: Offer, block_tokens: int, request: KvRequest, ticket: Ticket | None) -> Reading:
     """Return which tokens of a prefill rank's KV (``offer``) a decode rank's ``request`` needs.
 
     ``block_tokens`` is the prefill rank's block size. Raises KvferryError if the request's blocks do not fit that KV.
     """
     theirs = ticket.layout.block_tokens if ticket else request.block_tokens or block_tokens
-    if ticket is not None:
+    is_packed = False
+    if type(request) is Send and ticket is not None:
         _check_ticket(offer, block_tokens, request, ticket)
-    if request.pieces or not request.num_blocks:
+        is_packed = bool(request.pieces)
+    if is_packed or not request.num_blocks:
         return Reading(0, (), ())
     first = request.num_cached * theirs
     end = request.num_blocks * theirs
@@ -117,7 +119,7 @@ def make_ended_error(name: RequestId, *, is_client: bool) -> KvferryError:
     return PeerUnavailableError(f"the hand-off {name} has ended", where=WHERE, why=why, hint="Use a new name for each attempt.")
 
 
-def _check_ticket(offer: Offer, block_tokens: int, request: Request, ticket: Ticket) -> None:
+def _check_ticket(offer: Offer, block_tokens: int, request: Send, ticket: Ticket) -> None:
     grant = ticket.grant
     size = ticket.layout.block_tokens
     obstacle = offer.packing_obstacle if request.pieces else ""
@@ -140,7 +142,7 @@ def _check_ticket(offer: Offer, block_tokens: int, request: Request, ticket: Tic
         raise make_refusal(offer.name, "a segment with another block size must count from the start of the prompt")
 
 
-def _count_missing(offer: Offer, request: Request) -> Sequence[int]:
+def _count_missing(offer: Offer, request: KvRequest) -> Sequence[int]:
     """Return the number of trailing blocks that the decode rank lacks in each KV cache group.
 
     A request without a count for each group has only the total, from which the counts are then inferred.

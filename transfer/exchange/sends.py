@@ -14,7 +14,7 @@ from msgspec import Struct
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import Namespace
-from kvferry.transfer.exchange.messages import Answer, ToRank
+from kvferry.transfer.exchange.messages import Answer, Request, ToRank
 from kvferry.types import BlockId, DevicePath, RequestId
 
 
@@ -56,6 +56,14 @@ TRANSITIONS: dict[tuple[SendState, SendEvent], SendState] = {
     (_S.ABORTING, SendEvent.FAILED): _S.ABORTING,
     (_S.ABORTING, SendEvent.PUSHED): _S.GONE,
 }
+
+
+class Requested(Struct, frozen=True):
+    """A request has arrived. Responses refer to it by ``call``. Only a request to send KV has a ``ticket``."""
+
+    call: int
+    request: Request
+    ticket: Ticket | None = None
 
 
 class Cancelled(Struct, frozen=True):

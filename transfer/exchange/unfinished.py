@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic, TypeVar
 
-from kvferry.transfer.exchange.messages import Action, Request
+from kvferry.transfer.exchange.messages import Renew, Request, Return, Send, Watch
 
 T = TypeVar("T")
 
@@ -19,9 +19,9 @@ _MAX_HANDOFFS = 4096  # The KV of older ones is kept until it times out.
 
 def announces_more(request: Request) -> bool:
     """Return whether a decode rank will follow this request with one for KV."""
-    if request.action is Action.SEND:
+    if type(request) is Send:
         return request.number + 1 < request.num_segments
-    return request.action is Action.WATCH or (request.action is Action.RENEW and request.load_tokens > 0)
+    return type(request) is Watch or (type(request) is Renew and request.is_queued)
 
 
 class Unfinished(Generic[T]):
@@ -43,7 +43,7 @@ class Unfinished(Generic[T]):
                 self._values.popitem(last=False)
 
     def forget(self, request: Request, address: str = "") -> None:
-        if request.action is not Action.RETURN:  # The end of a NIXL read says nothing about further requests.
+        if type(request) is not Return:  # The end of a NIXL read says nothing about further requests.
             self._values.pop(_identify(request, address), None)
 
 

@@ -18,14 +18,14 @@ from typing import Protocol, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvferry.transfer.exchange.messages import MAX_BLOCKS, Kind, Request
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, Finish, Kind, Send
 from kvferry.workers.handoff.memory import Blocks, Memory, Payload
 
 MAX_CREDITS = 3
 """The max batches of one KV load in flight: one being copied off the sender's GPU, one on the network and one being uploaded."""
 
-Sources: TypeAlias = tuple[tuple[str, Request], ...]
-"""A decode rank's requests to prefill ranks, as pairs of (prefill sidecar's HOST:PORT, request)."""
+Sources: TypeAlias = tuple[tuple[str, Send], ...]
+"""A decode rank's requests for KV, as pairs of (prefill sidecar's HOST:PORT, request)."""
 
 
 class Credit(Struct, frozen=True):
@@ -37,6 +37,7 @@ class Credit(Struct, frozen=True):
             the table starts at the prompt's first token.
         has_segments: Whether the batch arrives in several chunks, so that copying to the GPU can start after the first chunk.
         on_metadata: Called with any metadata that the sender attaches, such as the first generated token.
+        finish: If set, the credit receives no KV, and sends only this request to the sidecar at this address.
     """
 
     cargo: Payload
@@ -45,6 +46,7 @@ class Credit(Struct, frozen=True):
     before: Blocks = ()
     has_segments: bool = False
     on_metadata: Callable[[bytes], None] | None = None
+    finish: tuple[str, Finish] | None = None
 
     @property
     def view(self) -> int:

@@ -51,7 +51,7 @@ class Demand(Struct, frozen=True):
         num_tokens: The tokens in those blocks. If it is 0, each block counts as one of the pool's layout.
     """
 
-    request: m.Request
+    request: m.BaseRequest
     peer: Hashable
     num_blocks: int
     namespace: Namespace = NO_NAMESPACE
@@ -84,7 +84,7 @@ class Incoming(Struct, eq=False):
 
     name: RequestId
     plan: Credits | None
-    watched: Sources
+    watched: tuple[tuple[str, m.Request], ...]
     after: DeviceEvent | None
     on_end: Callable[[Incoming], None]
     checks_size: bool = False
@@ -342,10 +342,10 @@ class Receiver:
         segment = _Segment(load, credit, load.num_credits)
         load.segments.add(segment)
         load.num_credits += 1
-        if credit.sources[0][1].action is m.Action.FINISH:
+        if credit.finish is not None:
             segment.fill = new_key()
             self._fills[segment.fill] = segment
-            self._outbox.post(m.Fill(segment.fill, credit.sources))
+            self._outbox.post(m.Fill(segment.fill, (credit.finish,)))
             return
         on_granted = partial(self._run, self._fill, segment)
         segment.lease = self._memory.lease(Purpose.RECEIVE, credit.cargo, credit.num_slots, on_granted)
@@ -362,12 +362,11 @@ class Receiver:
         if is_waiting and load.promised is None and not turn.bytes_in_flight:
             load.idle_since = min(load.idle_since, now)
             if load.unannounced and load.error is None:
-                self._announce(load, turn)
+                self._announce(load)
 
-    def _announce(self, load: Incoming, turn: Turn[Incoming]) -> None:
+    def _announce(self, load: Incoming) -> None:
         """Tell the prefill ranks that a load is queued here, so that they free its KV if this rank is lost."""
-        to_renewal = partial(replace, action=m.Action.RENEW, load_tokens=turn.num_tokens, is_redundant=False)
-        renewals = tuple([(address, to_renewal(request)) for address, request in load.unannounced])
+        renewals = tuple([(address, request.derive(m.Renew, is_queued=True)) for address, request in load.unannounced])
         load.unannounced = ()
         self._outbox.post(m.Fill(new_key(), renewals))
 
@@ -507,9 +506,9 @@ class Receiver:
             self._memory.release(segment.lease)
 
 
-def to_watches(sources: Sources, **fields: object) -> Sources:
-    """Turn a load's requests for KV into WATCH requests, which ask each prefill rank to report when blocks are ready to send.
+def to_watches(sources: Sources, **fields: object) -> tuple[tuple[str, m.Watch], ...]:
+    """Turn a load's requests for KV into watches, which ask each prefill rank to report when blocks are ready to send.
 
     Prefill ranks whose KV this rank does not need are left out.
     """
-    return tuple((address, replace(each, action=m.Action.WATCH, **fields)) for address, each in sources if not each.is_redundant)
+    return tuple((address, each.derive(m.Watch, **fields)) for address, each in sources if not each.is_redundant)

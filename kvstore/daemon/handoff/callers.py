@@ -20,7 +20,7 @@ from kvferry.kvstore.daemon.handoff.pulls import PullCall, PullPart, ServedPulls
 from kvferry.node import Refusal
 from kvferry.proto.codec.handoff import decode_ticket
 from kvferry.transfer.exchange.channel import Channel, Watchdog
-from kvferry.transfer.exchange.messages import Answer, Call, Cancel, Ping, Request, Submit
+from kvferry.transfer.exchange.messages import Answer, Call, Cancel, Ping, Request, Send, Submit
 from kvferry.transfer.exchange.unfinished import Unfinished
 from kvferry.transfer.protocol.authentication import Cipher, authenticate_client_in_steps
 from kvferry.transfer.protocol.sockets import FRAME_SECONDS, read_frame, set_options
@@ -188,4 +188,5 @@ def _is_sent_at_once(call: Call) -> bool:
     Only then may the sidecar delay the response, to batch it with those for other ranks. The decode rank frees a request's
     staging memory only after the response, so a delay could stall a later request that needs that memory.
     """
-    return call.grant is not None and call.request.num_segments <= 1 and not call.request.is_probe
+    request = call.request
+    return type(request) is Send and request.num_segments <= 1 and not request.is_probe

@@ -31,7 +31,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.handoff import encode_pool
 from kvferry.transfer.exchange.channel import Channel, Watchdog, encode_frames
-from kvferry.transfer.exchange.messages import Action, Answer, Call, Cancel, Kind, Ping, Reply, Request
+from kvferry.transfer.exchange.messages import Answer, Call, Cancel, Decline, Kind, Ping, Reply, Request, Send, Watch
 from kvferry.transfer.exchange.records import seal_record
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.protocol.authentication import Cipher, authenticate_server
@@ -197,7 +197,7 @@ class Peers:
 
     def _decline(self, address: str, request: Request) -> None:
         """Let a stalled peer free the KV that ``request`` asks for. This message is small, so it may still arrive."""
-        self.call(address, replace(request, action=Action.DECLINE, path=DevicePath.STAGED, pieces=()), None, lambda _: None)
+        self.call(address, request.derive(Decline), None, lambda _: None)
 
     def _decline_by_rpc(self, address: str, request: Request) -> None:
         """Deliver a vLLM rank's decline as a router would. The peer would otherwise keep the KV of every failed hand-off."""
@@ -206,7 +206,7 @@ class Peers:
             with suppress(KvferryError, ValueError):  # A client may have chosen a name that is not valid Unicode.
                 await self.call_rpc(address, api.DECLINE, request.name, _CONNECT_SECONDS)
 
-        if request.action is Action.DECLINE and request.kind is Kind.VLLM:
+        if type(request) is Decline and request.kind is Kind.VLLM:
             self._spawn(decline())
 
     def _cancel(self, peer: _Peer, number: int) -> None:
@@ -221,7 +221,7 @@ class Peers:
                 request, _, reply = pending
                 if message.promised is None:
                     del peer.calls[message.id]
-                elif not (request.path is DevicePath.NIXL if message.loan else request.action is Action.WATCH):
+                elif not (_reads_by_nixl(request) if message.loan else type(request) is Watch):
                     # Reject a progress report for a request that expects only a final answer. The decode rank would mistake it
                     # for the arrival of its KV.
                     raise ProtocolError("the peer answered a request with a promise")
@@ -354,7 +354,11 @@ def _end_pull(peer: _Peer, number: int, answer: PullAnswer) -> None:
 
 
 def _waits_for_kv(request: Request) -> bool:
-    return request.action in (Action.SEND, Action.WATCH)
+    return isinstance(request, Send | Watch)
+
+
+def _reads_by_nixl(request: Request) -> bool:
+    return type(request) is Send and request.path is DevicePath.NIXL
 
 
 def _open_socket(located: str) -> tuple[socket.socket, Cipher | None]:

@@ -16,7 +16,7 @@ from kvferry.transfer.exchange.channel import Channel
 from kvferry.transfer.exchange.driver import Exchange
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.transfer.exchange.marks import Marks
-from kvferry.transfer.exchange.messages import FromRank, Reply, Request, Timings
+from kvferry.transfer.exchange.messages import FromRank, OfferRequest, Reply, Request, Send, Timings
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.types import decode_owner
@@ -64,7 +64,8 @@ class RankChannel:
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         # A decode instance's request can overtake the local prefill rank's message that its KV or a direct path is available.
         # So unless the request may wait for that message, first read those in the rank's socket.
-        may_wait = request.early and not request.is_probe
+        is_probe = type(request) is Send and request.is_probe
+        may_wait = isinstance(request, OfferRequest) and request.early and not is_probe
         while not (may_wait or self.exchange.offers.has_offer(request.name)) and self._channel.read():
             pass
         return self.exchange.submit(request, ticket, reply)

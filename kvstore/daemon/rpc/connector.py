@@ -32,7 +32,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.transfer.exchange.marks import Marks
-from kvferry.transfer.exchange.messages import Action, Answer, Reply, Request, Timings
+from kvferry.transfer.exchange.messages import Answer, AwaitStart, Decline, Reply, Request, Send, Timings, Watch
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.transfer.fabric.stalls import StallWatch
@@ -71,17 +71,16 @@ class Outcomes:
     def track(self, rank: int, request: Request, ticket: Ticket | None, reply: Reply) -> Reply:
         """Wrap the callback ``reply`` so that it also records the answer to a request for KV, for the GetHandoff RPC.
 
-        A WATCH request only follows the prefill's progress and moves no KV, so only its refusal is recorded.
+        A watch only follows the prefill's progress and moves no KV, so only its refusal is recorded.
         """
-        if ticket is None and (request.action is not Action.WATCH or not request.digest):
+        key: _Key
+        if type(request) is Send and ticket is not None:
+            receiver = ticket.target.incarnation + ticket.target.node
+            key = rank, request.reader, receiver, request.number, request.first_block
+        elif type(request) is Watch and request.digest:
+            key = rank, request.reader, None, 0, 0
+        else:
             return reply
-        key = (
-            rank,
-            request.reader,
-            ticket and ticket.target.incarnation + ticket.target.node,
-            request.number,
-            request.first_block,
-        )
         # Within one hand-off, a decode rank asks a prefill rank for each range of blocks only once. A repeated request therefore
         # belongs to a new hand-off with the same ID, so discard the old hand-off's results.
         if (answers := self._answers.get(request.name)) is None or key in answers:
@@ -286,13 +285,13 @@ class ConnectorService:
     async def _decline(self, name: RequestId, _: rpc.Call) -> Empty:
         for rank in self._ranks.values():
             if rank.takes_offers:
-                rank.submit(Request(name, Action.DECLINE), None, lambda _: None)
+                rank.submit(Decline(name), None, lambda _: None)
         return Empty()
 
     async def _await_start(self, name: RequestId, call: rpc.Call) -> Empty:
         """Wait for the first response of a data-parallel engine, which is the one that computes the prompt."""
         seconds = rpc.get_timeout(call, _CALL_SECONDS)
-        request = Request(name, Action.AWAIT_START, early=True, seconds=seconds, trace=tracing.get_headers() or None)
+        request = AwaitStart(name, early=True, seconds=seconds, trace=tracing.get_headers() or None)
         ranks = [rank for rank in self._ranks.values() if rank.info.rank == 0 and rank.takes_offers]
         calls = [asyncio.ensure_future(rank.ask(request)) for rank in ranks or [self._find_rank(request)]]
         try:

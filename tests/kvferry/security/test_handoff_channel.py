@@ -74,7 +74,7 @@ async def test_only_sidecars_are_admitted(cluster, pki):
             sock.settimeout(None)
             sock.sendall(encode(StartTls(target)))
             if name == "plaintext":
-                sock.sendall(encode_frames([m.Call(1, m.Request("r"))]))
+                sock.sendall(encode_frames([m.Call(1, m.Send("r"))]))
                 return bool(sock.recv(4096))
             cipher = authenticate_server(sock, pki.load_unchecked(name).get(), [PeerRole.SIDECAR], str, SECONDS, keeps_tls=True)
             return cipher.decrypt(sock.recv(4096)).startswith(encode_frames([m.Ping()]))

@@ -160,7 +160,7 @@ class World:
             Violation("GPUDirect is suspended although no link has failed")
         if plan.is_healthy:
             for send in table._requests.by_call.values():
-                has_lease = send.request.num_segments and send.request.path is DevicePath.STAGED
+                has_lease = send.ticket and send.request.num_segments and send.request.path is DevicePath.STAGED
                 if send.request.early and has_lease and _needs_prefill_step(send):
                     Violation("a receive lease waits for a prefill step")
 

@@ -69,7 +69,7 @@ async def test_message_delayed_for_batching_arrives_even_if_no_other_follows(has
 
 def test_receive_progress_is_reported_to_the_rank_at_intervals_and_stops_after_a_cancel():
     table = FillTable()
-    request = m.Request("r", block_tokens=4, segment_blocks=4)
+    request = m.Send("r", block_tokens=4, segment_blocks=4)
     table.handle(m.Fill(1, (("a:1", request),), Receive("r", 64, tuple(range(16)), 8, 30.0), reports_progress=True), 0.0)
     table.handle(GrantOpened(1, None), 0.0)
     reported = [each.end_token for end in range(12, 36, 4) for each in table.handle(m.Arrived(1, end), 0.0)]

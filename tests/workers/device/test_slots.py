@@ -7,7 +7,7 @@ import pytest
 
 from kvferry.errors import OverloadedError
 from kvferry.layout import DType, Layout
-from kvferry.transfer.exchange.messages import Request
+from kvferry.transfer.exchange.messages import Send
 from kvferry.workers.device.base import HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.slots import Purpose, SlotTable
@@ -75,7 +75,7 @@ def test_prefill_rank_refuses_an_incoming_kv_load_while_prefetches_hold_its_stag
     table = memory.slots
 
     def load():
-        incoming = Incoming("load", BlockCredits([0, 1], (("peer:1", Request("prompt")),), 2), (), None, lambda _: None)
+        incoming = Incoming("load", BlockCredits([0, 1], (("peer:1", Send("prompt")),), 2), (), None, lambda _: None)
         outbox.serial.run(receiver.load, incoming)
         return incoming
 

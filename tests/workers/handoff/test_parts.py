@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from kvferry.layout import DType, Layout
-from kvferry.transfer.exchange.messages import Answer, Request
+from kvferry.transfer.exchange.messages import Answer, Send
 from kvferry.workers.handoff.credits import BlockCredits
 from kvferry.workers.handoff.link import Outbox
 from kvferry.workers.handoff.memory import ArenaMemory
@@ -29,7 +29,7 @@ class Rank:
         self.answer(self.fills.popleft())
 
     def load(self, name, num_blocks, **fields):
-        request = Request(name, num_blocks=num_blocks)
+        request = Send(name, num_blocks=num_blocks)
         plan = BlockCredits(range(num_blocks), (("peer:1", request),), 0)
         demand = Demand(request, "peer", num_blocks, **fields)
         self._run(self._receiver.load, Incoming(name, plan, (), None, lambda _: None, demand=demand))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf
+from typing import Any
 
 from kvferry.errors import (
     CancelledByCallerError,
@@ -13,7 +14,6 @@ from kvferry.errors import (
 )
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.actions import AwaitStart
 from kvferry.transfer.exchange.kinds import POLICIES
 from kvferry.transfer.exchange.messages import Answer, Kind
 from kvferry.transfer.exchange.names import Names
@@ -24,7 +24,7 @@ from kvferry.transfer.exchange.sends import (
     SendState,
 )
 from kvferry.transfer.exchange.serving.completion import Share
-from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
+from kvferry.transfer.exchange.serving.records import CallRecord, OfferRecord, Outbox, SendRecord
 from kvferry.transfer.exchange.serving.reporting import Reporter
 from kvferry.transfer.exchange.serving.requests import OpenRequests
 from kvferry.transfer.exchange.tally import Tally
@@ -141,7 +141,7 @@ class OfferBook:
         for send in self._requests.list_waiting(name):
             self._requests.fail(send, policy.explain_end(name))
 
-    def reject(self, send: SendRecord, offer: OfferRecord, error: KvferryError) -> None:
+    def reject(self, send: CallRecord[Any], offer: OfferRecord, error: KvferryError) -> None:
         """Fail a hand-off because a request does not match its KV, for example in its block count.
 
         It is recorded as a failed transfer to that decode rank, although nothing was sent.
@@ -151,12 +151,12 @@ class OfferBook:
         self.close(offer, error)
         self._names.keep_cause(offer.terms.name, error)
 
-    def abandon(self, send: SendRecord, error: KvferryError) -> None:
+    def abandon(self, send: CallRecord[Any], error: KvferryError) -> None:
         """Fail a request that the decode rank will not retry, and with it the whole hand-off."""
         self._requests.fail(send, error)
         if send.offer is not None:
             self.close(send.offer, error)
-        elif not isinstance(send.action, AwaitStart):
+        elif not isinstance(send.request, m.AwaitStart):
             self.decline(send.request.kind, send.request.name, "receiver")
 
     def fail_path(self, send: SendRecord, offer: OfferRecord, error: KvferryError) -> None:

@@ -7,7 +7,7 @@ from math import gcd
 from msgspec import Struct
 
 from kvferry.handoff import Ticket
-from kvferry.transfer.exchange.messages import Request
+from kvferry.transfer.exchange.messages import Send
 
 
 class Share(Struct, frozen=True):
@@ -37,7 +37,7 @@ def count_blocks(ticket: Ticket) -> int:
     return -(-(ticket.grant.tokens - ticket.grant.cached_tokens) // ticket.layout.block_tokens)
 
 
-def find_share(request: Request, num_blocks: int, num_readers: int) -> Share:
+def find_share(request: Send, num_blocks: int, num_readers: int) -> Share:
     """Return the part of a hand-off to ``num_readers`` decode ranks that a request for ``num_blocks`` blocks delivers."""
     # After a GPU-to-GPU request for one cache group, the decode rank may still need others. The KV stays until that rank has
     # fetched the rest through host memory or reports that it has finished.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from kvferry.errors import (
     KvferryError,
@@ -11,9 +12,8 @@ from kvferry.errors import (
 from kvferry.handoff import Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.actions import AwaitStart, Finish, Wait, Watch
 from kvferry.transfer.exchange.kinds import POLICIES
-from kvferry.transfer.exchange.messages import Answer, Kind, PageState, Request
+from kvferry.transfer.exchange.messages import Answer, Kind, PageState
 from kvferry.transfer.exchange.names import Names
 from kvferry.transfer.exchange.reading import WHERE, locate, make_refusal
 from kvferry.transfer.exchange.sends import (
@@ -23,7 +23,7 @@ from kvferry.transfer.exchange.sends import (
 from kvferry.transfer.exchange.serving.book import OfferBook
 from kvferry.transfer.exchange.serving.completion import Share
 from kvferry.transfer.exchange.serving.deliveries import Deliveries
-from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
+from kvferry.transfer.exchange.serving.records import CallRecord, OfferRecord, Outbox
 from kvferry.transfer.exchange.serving.requests import MAX_REQUESTS, OpenRequests
 from kvferry.transfer.exchange.serving.watches import Watches
 from kvferry.types import DevicePath, RequestId
@@ -56,19 +56,18 @@ class Matcher:
         self._deliveries = deliveries
         self._watches = Watches(layout, outbox, requests)
 
-    def admit(self, action: Wait, ticket: Ticket | None = None) -> None:
+    def admit(self, call: int, request: m.OfferRequest, ticket: Ticket | None = None) -> None:
         """Match a request with its offer, queue it until the prefill starts, or refuse it."""
-        request = action.request
         name = request.name
         if (offer := self._book.by_name.get(name)) is None:
             self.pass_note(request.kind, name, request.note)
         if len(self._requests.by_call) >= MAX_REQUESTS:
             what = f"{MAX_REQUESTS} hand-off requests are in flight"
-            self._requests.refuse(action, OverloadedError(what, where=WHERE, hint="Retry later."))
+            self._requests.refuse(call, request, OverloadedError(what, where=WHERE, hint="Retry later."))
         elif offer is None and (not request.early or self._names.has_ended(name)):
-            self._requests.refuse(action, POLICIES[request.kind].explain_end(name, self._names.get_cause(name)))
+            self._requests.refuse(call, request, POLICIES[request.kind].explain_end(name, self._names.get_cause(name)))
         else:
-            send = self._requests.add(action, ticket)
+            send = self._requests.add(call, request, ticket)
             if offer is None:
                 self._requests.queue(send)
             else:
@@ -96,13 +95,13 @@ class Matcher:
             elif send.state is SendState.MATCHED:
                 self._advance(send, offer)
 
-    def _match(self, send: SendRecord, offer: OfferRecord) -> None:
+    def _match(self, send: CallRecord[Any], offer: OfferRecord) -> None:
         ticket = send.ticket
         if ticket is not None and (intrusion := _find_intrusion(offer, send.request)):
             self._requests.fail(send, intrusion)  # The KV stays for the decode ranks that may read it.
             return
         self._requests.join(send, offer)
-        if isinstance(send.action, AwaitStart):
+        if isinstance(send.request, m.AwaitStart):
             self._requests.finish(send, Answer())
             return
         # Preempting the prefill must now fail the hand-off instead of restarting it. This applies to a watch too, because its
@@ -113,54 +112,61 @@ class Matcher:
         except KvferryError as error:
             self._book.reject(send, offer, error)
             return
-        if self._exposed and not send.request.is_redundant:
-            is_direct = send.request.path is not DevicePath.STAGED
-            if is_direct and send.request.follows_trial:
-                offer.expects_direct = None
-            self._book.announce_path(offer, is_direct=is_direct)
+        if self._exposed:
+            self._announce_path(send.request, offer)
         if offer.policy.has_cached_prefix and send.reading.cached not in _NOTHING_CACHED:
             self._skip_cached(send, offer)
         self._advance(send, offer)
         if ticket is not None and len(offer.sends) > 1 and offer.policy.has_cached_prefix:
             self._watches.note_credit(send, offer, ticket)
 
-    def _locate(self, send: SendRecord, offer: OfferRecord) -> None:
+    def _announce_path(self, request: m.KvRequest, offer: OfferRecord) -> None:
+        if type(request) is not m.Send:
+            self._book.announce_path(offer, is_direct=False)
+        elif not request.is_redundant:
+            is_direct = request.path is not DevicePath.STAGED
+            if is_direct and request.follows_trial:
+                offer.expects_direct = None
+            self._book.announce_path(offer, is_direct=is_direct)
+
+    def _locate(self, send: CallRecord[Any], offer: OfferRecord) -> None:
         """Find a request's tokens in its offer. Raises KvferryError if it is for other KV."""
-        request = send.request
+        request: m.KvRequest = send.request
         ticket = send.ticket
         terms = offer.terms
         ours = self._layout.block_tokens
-        if ticket is not None:
+        if type(request) is m.Send and ticket is not None:
             offer.requested.add((request.reader, request.number))
             send.cursor = ticket.grant.cached_tokens
-        if request.view:
-            offer.policy.require_same_kv(terms, request, ours, request.block_tokens, wants_kv=True)
-        elif ticket is not None and (request.is_redundant or _is_other_stage(self._layout, ticket.layout)):
-            send.cursor = ticket.grant.tokens  # This rank has nothing to send.
-            offer.pages.mark_served([] if request.number else [(0, sum(terms.lengths) * ours)])
-        else:
-            theirs = ticket.layout.block_tokens if ticket else request.block_tokens or ours
-            offer.policy.require_same_kv(terms, request, ours, theirs, wants_kv=ticket is not None)
-            send.reading = locate(terms, ours, request, ticket)
+            if request.view:
+                offer.policy.require_same_kv(terms, request, ours, request.block_tokens, wants_kv=True)
+                return
+            if request.is_redundant or _is_other_stage(self._layout, ticket.layout):
+                send.cursor = ticket.grant.tokens  # This rank has nothing to send.
+                offer.pages.mark_served([] if request.number else [(0, sum(terms.lengths) * ours)])
+                return
+        theirs = ticket.layout.block_tokens if ticket else request.block_tokens or ours
+        offer.policy.require_same_kv(terms, request, ours, theirs, wants_kv=ticket is not None)
+        send.reading = locate(terms, ours, request, ticket)
 
-    def _skip_cached(self, send: SendRecord, offer: OfferRecord) -> None:
+    def _skip_cached(self, send: CallRecord[Any], offer: OfferRecord) -> None:
         """Spare the rank from staging, or from keeping staged, the blocks that the decode rank already has."""
         if send.ticket is not None and not send.request.number:
             offer.pages.mark_served(send.reading.cached)
         if self._can_stage and not offer.is_watched and (unwanted := offer.pages.list_unpromised(send.reading.cached)):
             self._book.watch_pages(offer, unwanted)
 
-    def _advance(self, send: SendRecord, offer: OfferRecord) -> None:
+    def _advance(self, send: CallRecord[Any], offer: OfferRecord) -> None:
         if send.ticket is not None:
             self._deliveries.advance(send, offer, send.ticket)
-        elif isinstance(send.action, Watch):
+        elif isinstance(send.request, m.Watch):
             self._watches.promise(send, offer)
-        elif isinstance(send.action, Finish) and offer.pages.is_promised:
+        elif isinstance(send.request, m.Finish) and offer.pages.is_promised:
             self._requests.finish(send, Answer(metadata=offer.metadata))
             self._book.count_served(offer, Share(1, offer.policy.count_readers(offer.terms, send.request)))
 
 
-def _find_intrusion(offer: OfferRecord, request: Request) -> KvferryError | None:
+def _find_intrusion(offer: OfferRecord, request: m.Send) -> KvferryError | None:
     if POLICIES[request.kind] is not offer.policy:
         return make_refusal(offer.terms.name, "one side is vLLM and the other is not")
     return offer.policy.find_intrusion(offer.terms, request, offer.requested)

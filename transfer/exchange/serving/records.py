@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from msgspec import Struct, field
 
@@ -11,9 +12,8 @@ from kvferry.errors import (
 )
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.actions import Wait
 from kvferry.transfer.exchange.kinds import Policy
-from kvferry.transfer.exchange.messages import Answer, PageState, Request
+from kvferry.transfer.exchange.messages import Answer, PageState
 from kvferry.transfer.exchange.pages import PageTable
 from kvferry.transfer.exchange.reading import Reading, Run
 from kvferry.transfer.exchange.sends import (
@@ -28,6 +28,8 @@ from kvferry.transfer.exchange.turns import Turn
 from kvferry.types import NodeAddress
 
 _NO_READING = Reading(0, (), ())
+
+_R = TypeVar("_R", bound=m.OfferRequest)
 
 
 class OfferRecord(Struct, eq=False):
@@ -47,7 +49,7 @@ class OfferRecord(Struct, eq=False):
     policy: Policy
     pages: PageTable
     is_probe: bool = False
-    sends: dict[int, SendRecord] = field(default_factory=dict)
+    sends: dict[int, CallRecord[Any]] = field(default_factory=dict)
     requested: set[tuple[int, int]] = field(default_factory=set)
     calls: list[int] = field(default_factory=list)
     tallies: dict[NodeAddress, Tally] = field(default_factory=dict)
@@ -82,22 +84,20 @@ class Ahead(Struct):
     slots: tuple[int, ...] | None = None
 
 
-class SendRecord(Struct, eq=False):
+class CallRecord(Struct, Generic[_R], eq=False):
     """The prefill sidecar's progress in serving one request of a decode rank.
 
     The requested tokens before ``cursor`` have been delivered, and those from there to ``end`` are in the current transfer.
 
     Attributes:
-        credited: Used if this request only subscribes to the prefill's progress (WATCH). It has the token ranges whose KV the
-            decode rank has since asked for in other requests.
+        credited: For a watch, the token ranges whose KV the decode rank has since asked for in other requests.
         unsent: For a GPU-to-GPU request, which may be served out of order, the token ranges that have not been delivered.
         part_report: The report of the current part, if that has been delivered but still counts on the link.
         queue_seconds: The time that it has waited for its turn, on either side, and that no report includes yet.
     """
 
-    action: Wait
     call: int
-    request: Request
+    request: _R
     ticket: Ticket | None
     deadline: float
     push_deadline: float = inf
@@ -120,6 +120,9 @@ class SendRecord(Struct, eq=False):
     tally: Tally | None = None
     reports: list[HandoffReport] = field(default_factory=list)
     error: KvferryError | None = None
+
+
+SendRecord: TypeAlias = CallRecord[m.Send]
 
 
 class Outbox:

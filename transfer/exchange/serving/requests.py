@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf
+from typing import Any
 
 from kvferry.errors import (
     InternalError,
@@ -11,8 +12,7 @@ from kvferry.errors import (
     StaleGrantError,
 )
 from kvferry.handoff import Ticket
-from kvferry.transfer.exchange.actions import AwaitStart, Wait
-from kvferry.transfer.exchange.messages import Answer
+from kvferry.transfer.exchange.messages import Answer, AwaitStart, OfferRequest, Send
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import (
     TRANSITIONS,
@@ -21,7 +21,7 @@ from kvferry.transfer.exchange.sends import (
     SendState,
 )
 from kvferry.transfer.exchange.serving.queue import SendQueue
-from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
+from kvferry.transfer.exchange.serving.records import CallRecord, OfferRecord, Outbox
 from kvferry.transfer.exchange.serving.staging import StagingJobs
 from kvferry.transfer.invariants import hold_true
 from kvferry.types import RequestId
@@ -38,36 +38,36 @@ class OpenRequests:
     """
 
     def __init__(self, outbox: Outbox, staging: StagingJobs, send_queue: SendQueue) -> None:
-        self.by_call: dict[int, SendRecord] = {}
-        self.waiting: dict[RequestId, dict[int, SendRecord]] = {}
+        self.by_call: dict[int, CallRecord[Any]] = {}
+        self.waiting: dict[RequestId, dict[int, CallRecord[Any]]] = {}
         self._outbox = outbox
         self._staging = staging
         self._send_queue = send_queue
 
-    def list_waiting(self, name: RequestId) -> list[SendRecord]:
+    def list_waiting(self, name: RequestId) -> list[CallRecord[Any]]:
         return list(self.waiting.get(name, {}).values())
 
-    def list_overdue(self) -> list[SendRecord]:
+    def list_overdue(self) -> list[CallRecord[Any]]:
         return [send for send in self.by_call.values() if min(send.deadline, send.push_deadline) <= self._outbox.now]
 
-    def add(self, action: Wait, ticket: Ticket | None) -> SendRecord:
+    def add(self, call: int, request: OfferRequest, ticket: Ticket | None) -> CallRecord[Any]:
         """Add a request, which the caller must then queue, join with its offer or fail."""
-        request = action.request
-        send = SendRecord(action, action.call, request, ticket, deadline=self._outbox.now + request.seconds)
-        send.queue_seconds = request.queue_seconds
+        send = CallRecord(call, request, ticket, deadline=self._outbox.now + request.seconds)
+        if type(request) is Send:
+            send.queue_seconds = request.queue_seconds
         self.by_call[send.call] = send
         return send
 
-    def queue(self, send: SendRecord) -> None:
+    def queue(self, send: CallRecord[Any]) -> None:
         self.waiting.setdefault(send.request.name, {})[send.call] = send
 
-    def join(self, send: SendRecord, offer: OfferRecord) -> None:
+    def join(self, send: CallRecord[Any], offer: OfferRecord) -> None:
         self.apply(send, SendEvent.OFFERED)
         send.offer = offer
         offer.sends[send.call] = send
         offer.calls.append(send.call)
 
-    def end_push(self, send: SendRecord) -> None:
+    def end_push(self, send: CallRecord[Any]) -> None:
         """Record that a request's transfer no longer reads its source."""
         send.runs = []
         send.push_deadline = inf
@@ -75,11 +75,11 @@ class OpenRequests:
             self._unstage(send)
         self.apply(send, SendEvent.PUSHED)
 
-    def finish(self, send: SendRecord, answer: Answer) -> None:
+    def finish(self, send: CallRecord[Any], answer: Answer) -> None:
         self._outbox.respond(send.call, answer)
         self.apply(send, SendEvent.SERVED)
 
-    def fail(self, send: SendRecord, error: KvferryError) -> None:
+    def fail(self, send: CallRecord[Any], error: KvferryError) -> None:
         """Fail a request. If it has a transfer, the response follows the end of that."""
         before = send.state
         self.apply(send, SendEvent.FAILED)
@@ -88,16 +88,16 @@ class OpenRequests:
             self._outbox.commands.append(AbortPush(send.call, error))
         elif send.state is SendState.GONE:
             self._unstage(send)
-            self.refuse(send.action, error)
+            self.refuse(send.call, send.request, error)
 
-    def refuse(self, action: Wait, error: KvferryError) -> None:
+    def refuse(self, call: int, request: OfferRequest, error: KvferryError) -> None:
         # Never answer the router's AwaitStart RPC with ProtocolError, because the router would conclude that the engine does not
         # support that RPC. Send the same message as StaleGrantError instead.
-        if isinstance(action, AwaitStart) and isinstance(error, ProtocolError):
+        if isinstance(request, AwaitStart) and isinstance(error, ProtocolError):
             error = StaleGrantError(error.what, where=WHERE, why=error.why)
-        self._outbox.respond(action.call, Answer(error=error))
+        self._outbox.respond(call, Answer(error=error))
 
-    def apply(self, send: SendRecord, event: SendEvent) -> None:
+    def apply(self, send: CallRecord[Any], event: SendEvent) -> None:
         """Move a request to its next state. Raises InternalError if the event is not valid in the current one."""
         if (target := TRANSITIONS.get((send.state, event))) is None:
             raise InternalError(f"a hand-off request cannot handle event {event.name} in state {send.state.name}")
@@ -123,7 +123,7 @@ class OpenRequests:
         hold_true(len(self.by_call) <= MAX_REQUESTS, "requests are bounded")
         hold_true(bool(self.by_call) or self._send_queue.turns.is_empty, "only open requests have turns")
 
-    def _unstage(self, send: SendRecord) -> None:
+    def _unstage(self, send: CallRecord[Any]) -> None:
         if send.job and send.offer is not None:
             self._staging.release(send.offer, send.job)
             send.job = 0

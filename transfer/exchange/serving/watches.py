@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from kvferry.handoff import Ticket
 from kvferry.layout import Layout
-from kvferry.transfer.exchange.actions import Watch
-from kvferry.transfer.exchange.messages import Answer, Request
+from kvferry.transfer.exchange.messages import Answer, KvRequest, Watch
 from kvferry.transfer.exchange.promises import limit_promise
-from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
+from kvferry.transfer.exchange.serving.records import CallRecord, OfferRecord, Outbox, SendRecord
 from kvferry.transfer.exchange.serving.requests import OpenRequests
 
 
@@ -20,7 +19,7 @@ class Watches:
         self._outbox = outbox
         self._requests = requests
 
-    def promise(self, send: SendRecord, offer: OfferRecord) -> None:
+    def promise(self, send: CallRecord[Watch], offer: OfferRecord) -> None:
         """Respond to a watch if more blocks can be supplied than it knows of, and end it once all can."""
         request = send.request
         size = request.block_tokens or self._size
@@ -51,12 +50,12 @@ class Watches:
         """
         base = send.request.first_block * self._size
         for watch in list(offer.sends.values()):
-            if isinstance(watch.action, Watch) and watch.request.reader == send.request.reader:
+            if isinstance(watch.request, Watch) and watch.request.reader == send.request.reader:
                 watch.credited += tuple(send.reading.find_runs(base + ticket.grant.cached_tokens, base + ticket.grant.tokens))
                 self.promise(watch, offer)
 
 
-def allows_offset(layout: Layout, request: Request) -> bool:
+def allows_offset(layout: Layout, request: KvRequest) -> bool:
     """Return whether a decode rank's requests may list only the blocks to fill, instead of its whole block table.
 
     They may not if the block sizes differ or layers have sliding windows, because planning those copies needs each token's

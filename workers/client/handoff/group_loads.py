@@ -7,7 +7,7 @@ A sender must know when the hand-off is complete. So each request states its sha
 finishes when the shares add up to 1. The number of rounds is not known in advance, so early round ``n`` states ``1 / (n (n +
 1))``: 1/2, 1/6, 1/12 and so on. That leaves exactly ``1 / n`` if round ``n`` is the last.
 
-GPU-to-GPU transfers run before the rounds and have no share. If they leave nothing to request from a sender, a FINISH request
+GPU-to-GPU transfers run before the rounds and have no share. If they leave nothing to request from a sender, a ``Finish`` request
 ends its hand-off.
 """
 
@@ -23,7 +23,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from kvferry.errors import InvalidRequestError, ProtocolError
-from kvferry.transfer.exchange.messages import MAX_BLOCKS, Action
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, Finish
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.workers.client.handoff.groups import GroupedCache, GroupRank, Share
 from kvferry.workers.device.pages import Indices
@@ -90,7 +90,7 @@ class GroupCredits(PartlyDirectCredits):
         # have been built so far.
         self._num_planned = 0
         # The queue of KV fetches that are planned but not started. Each is (index of the rank to fetch from, requests to send).
-        # The requests may also tell other ranks that their KV is not needed.
+        # The requests may also tell other ranks that their KV is not needed. Without any, that rank is only told to finish.
         self._turns: deque[tuple[int, Sources]] = deque()
         self._metadata: dict[int, bytes] = {}
         if not self._has_blocks():
@@ -159,8 +159,10 @@ class GroupCredits(PartlyDirectCredits):
             return None
         source, requests = self._turns.popleft()
         on_metadata = partial(self._metadata.__setitem__, source)
-        if requests[0][1].action is Action.FINISH:
-            return Credit((), 0, requests, on_metadata=on_metadata)
+        if not requests:
+            address, request = self._sources[source]
+            finish = request.derive(Finish, num_cached=count)
+            return Credit((), 0, (), on_metadata=on_metadata, finish=(address, finish))
         packed = self._cache.pack(requests[0][1].pieces, self._tables)
         return Credit(packed.build_copies, packed.num_slots, requests, on_metadata=on_metadata)
 
@@ -197,7 +199,7 @@ class GroupCredits(PartlyDirectCredits):
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
         if self._has_direct:
-            self._turns += [(index, ((at, replace(request, action=Action.FINISH)),)) for index, (at, request) in idle.items()]
+            self._turns += [(index, ()) for index in idle]
         releases = [(at, replace(request, is_redundant=True)) for at, request in idle.values() if not self._has_direct]
         # Find the senders that have part of the first KV cache group. Only that group is fetched while it is still being written,
         # so these senders are asked repeatedly. The others are asked once, at the end.

@@ -26,7 +26,7 @@ from kvferry.errors import CancelledByCallerError, InvalidRequestError, KvferryE
 from kvferry.handoff import HandoffReport
 from kvferry.keys import Namespace
 from kvferry.node import HandoffFormat
-from kvferry.transfer.exchange.messages import MAX_BLOCKS, MAX_NAME, Action, Offer, Request
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, MAX_NAME, Decline, Notify, Offer, Request, Send, Watch
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import RequestId
 from kvferry.workers.client.handoff.direct_cache import BlocksHeldError
@@ -71,7 +71,7 @@ class _Receiver(NamedTuple):
     """
 
     what: str
-    watched: Sources
+    watched: tuple[tuple[str, Request], ...]
     plan: Credits | None = None
     after: DeviceEvent | None = None
     timeout: float | None = None
@@ -175,7 +175,7 @@ class PagedCache:
                 "a hand-off needs at least one block and one source", field="blocks" if sources else "source"
             )
         ask = partial(
-            Request,
+            Send,
             _check_name(name),
             early=True,
             weight_version=self._get_weight_version(),
@@ -187,7 +187,7 @@ class PagedCache:
         )
         requests = tuple((source.sidecar, ask(local_rank=source.local_rank)) for source in sources)
         plan = self._plan_load([ids, *_check_others(self._tensors, other_blocks)], sources, requests)
-        watches = to_watches(requests, first_block=len(ids) - 1, end_block=len(ids))
+        watches = to_watches(requests, end_block=len(ids))
         event = session.copier.device.record_event() if after is None else after
         return IncomingHandoff(session, _Receiver(f"receiving {name}", watches, plan, event, timeout, bool(staged)))
 
@@ -204,11 +204,11 @@ class PagedCache:
 
         Their :meth:`expect` calls, which wait for a receiver of the hand-off ``name``, then return ``note``.
         """
-        return self._call_each(sources, _check_name(name), Action.NOTIFY, _check_note(note))
+        return self._call_each(sources, Notify(_check_name(name), note=_check_note(note)))
 
     def decline(self, name: str, sources: Sequence[str]) -> Job[None]:
         """Fail the hand-off ``name`` on its senders instead of receiving it."""
-        return self._call_each(sources, _check_name(name), Action.DECLINE, b"")
+        return self._call_each(sources, Decline(_check_name(name)))
 
     def withdraw(self, name: str) -> None:
         """Cancel the hand-off ``name``, so that all current and future attempts to receive it fail."""
@@ -233,9 +233,10 @@ class PagedCache:
             return GroupCredits(cache, tables, requests, ranks, min(memory.max_blocks, max_credit))
         return BlockCredits(tables[0], requests, choose_segment(memory, len(tables[0])), max_credit)
 
-    def _call_each(self, addresses: Sequence[str], name: RequestId, action: Action, note: bytes) -> Job[None]:
+    def _call_each(self, addresses: Sequence[str], request: Notify | Decline) -> Job[None]:
         jobs = self._session.context.jobs
-        ask = partial(Request, name, action, note=note, seconds=min(jobs.get_timeout(None), _MAX_SECONDS))
+        name = request.name
+        ask = partial(replace, request, seconds=min(jobs.get_timeout(None), _MAX_SECONDS))
         requests = tuple((source.sidecar, ask(local_rank=source.local_rank)) for source in _parse_sources(addresses))
 
         async def call() -> None:
@@ -386,8 +387,8 @@ class IncomingHandoff(_Handoff):
         self.uses_blocks = plan is not None
         name = RequestId(f"{watched[0][1].name}#{new_key()}")
         self._load = Incoming(name, plan, watched, after, self._end, checks_size=True, on_held=self._report, is_staged=is_staged)
-        if plan is not None:
-            address, request = watched[0]
+        address, request = watched[0]
+        if type(request) is Watch:
             self._load.demand = Demand(request, (address, request.local_rank), request.num_blocks)
         self._ended: Future[None] = Future()
         super().__init__(session, what, timeout)
@@ -426,7 +427,7 @@ class IncomingHandoff(_Handoff):
         # serving this receiver would otherwise not learn of the failure.
         if load.error is not None and load.plan is not None:
             engine = self._session.engine
-            declines = tuple((address, Request(each.name, Action.DECLINE, each.local_rank)) for address, each in load.watched)
+            declines = tuple((address, Decline(each.name, each.local_rank)) for address, each in load.watched)
             engine.run(engine.receiver.load, Incoming(load.name, None, declines, None, lambda _: None))
         error = load.error
         if error is None and isinstance(load.plan, GroupCredits):

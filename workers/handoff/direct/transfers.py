@@ -13,8 +13,6 @@ import math
 from collections.abc import Callable, Hashable
 from functools import partial
 
-from msgspec.structs import replace
-
 from kvferry.common import logs
 from kvferry.control import Receive
 from kvferry.errors import InternalError, KvferryError, ProtocolError, Stage
@@ -258,8 +256,8 @@ class DirectTransfers:
         else:
             done = m.Returned(loan.number, failure=str(error)[: m.MAX_DETAIL])
         address, asked = attempt.sources[loan.source]
-        request = m.Request(asked.name, m.Action.RETURN, asked.local_rank, asked.rank, asked.dp_rank, early=True)
-        self._outbox.post(m.Fill(new_key(), ((address, replace(request, returned=done)),)))
+        request = m.Return(asked.name, asked.local_rank, asked.rank, asked.dp_rank, returned=done)
+        self._outbox.post(m.Fill(new_key(), ((address, request),)))
 
     # --- Finishing, retrying and failing transfers ---
 

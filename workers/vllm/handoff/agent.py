@@ -17,7 +17,7 @@ from kvferry.errors import CancelledByCallerError
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
-from kvferry.transfer.exchange.messages import Action, Kind, WithdrawName
+from kvferry.transfer.exchange.messages import Decline, Kind, Renew, WithdrawName
 from kvferry.types import Role
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.handoff.link import Link
@@ -118,7 +118,7 @@ class TransferAgent(Runtime):
             self._loads.abort(request, CancelledByCallerError("the load has failed on another rank"))
         for request in plan.preempted:
             self._loads.preempt(request)
-        for action, sources in ((Action.DECLINE, plan.declined), (Action.RENEW, plan.renewed)):
+        for action, sources in ((Decline, plan.declined), (Renew, plan.renewed)):
             # Each prefill rank must be told only once to free or keep a prompt's KV. All decode ranks run this code, so they
             # divide the prefill ranks among themselves round-robin.
             for source in sources:

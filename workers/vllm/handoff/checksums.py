@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvferry.errors import KvferryError, ProtocolError
-from kvferry.transfer.exchange.messages import Action, Offer, Pages, PageState, Request
+from kvferry.transfer.exchange.messages import Finish, Offer, Pages, PageState
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import RequestId
-from kvferry.workers.handoff.credits import Credit, Sources
+from kvferry.workers.handoff.credits import Credit
 from kvferry.workers.handoff.engine import HandoffEngine
 from kvferry.workers.handoff.receiver import Incoming
 from kvferry.workers.handoff.sender import Outgoing, new_key
@@ -60,8 +60,8 @@ def request_checksums(load: Load, seconds: float, on_end: Callable[[Incoming], N
     that it fails at once if the prefill instance has checksums disabled.
     """
     source = load.source
-    request = Request(_name_offer(source.name), Action.FINISH, dp_rank=source.dp_rank or 0, digest=load.digest, seconds=seconds)
-    return Incoming(request.name, _MetadataCredit(((source.addresses[0], request),)), (), None, on_end)
+    request = Finish(_name_offer(source.name), dp_rank=source.dp_rank or 0, digest=load.digest, seconds=seconds)
+    return Incoming(request.name, _MetadataCredit(source.addresses[0], request), (), None, on_end)
 
 
 def explain_missing_checksums(error: KvferryError | None) -> KvferryError:
@@ -82,13 +82,13 @@ class _MetadataCredit:
     It takes one request to the prefill rank, and needs no staging memory because no KV is received.
     """
 
-    def __init__(self, sources: Sources) -> None:
+    def __init__(self, address: str, request: Finish) -> None:
         self.is_spent = False
-        self._sources = sources
+        self._finish = address, request
 
     def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit:
         self.is_spent = True
-        return Credit((), 0, self._sources)
+        return Credit((), 0, (), finish=self._finish)
 
 
 def _name_offer(transfer: RequestId) -> RequestId:

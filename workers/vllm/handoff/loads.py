@@ -16,7 +16,7 @@ from kvferry.common import logs, tracing
 from kvferry.errors import CancelledByCallerError, KvferryError, LayoutMismatchError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
-from kvferry.transfer.exchange.messages import Action, Request
+from kvferry.transfer.exchange.messages import Decline, Send
 from kvferry.transfer.exchange.reading import WHERE, is_withdrawal
 from kvferry.types import RequestId
 from kvferry.workers.device.base import DeviceEvent
@@ -207,12 +207,12 @@ class Loads:
         return ended
 
     def _prepare(
-        self, loading: _Loading, after: DeviceEvent | None, make_plan: Callable[[Load, Request], tuple[Credits, Sources]]
+        self, loading: _Loading, after: DeviceEvent | None, make_plan: Callable[[Load, Send], tuple[Credits, Sources]]
     ) -> None:
         load = loading.load
         source = loading.load.source
         is_staged = self._cache is not None
-        request = Request(
+        request = Send(
             source.name,
             dp_rank=source.dp_rank or 0,
             early=source.early,
@@ -235,7 +235,7 @@ class Loads:
             loading.error = error
         self._engine.run(self._begin, loading, parts)
 
-    def _plan_blocks(self, load: Load, request: Request) -> tuple[Credits, Sources]:
+    def _plan_blocks(self, load: Load, request: Send) -> tuple[Credits, Sources]:
         layout = self._layout
         source = load.source
         size = layout.block_tokens
@@ -249,7 +249,7 @@ class Loads:
         sources = tuple([(source.addresses[route["rank"]], ask(**route)) for route in routes])
         return BlockCredits(load.blocks, sources, max_blocks), sources
 
-    def _plan_packed(self, load: Load, request: Request) -> tuple[Credits, Sources]:
+    def _plan_packed(self, load: Load, request: Send) -> tuple[Credits, Sources]:
         if self._cache is None:
             why = 'this instance needs "reshard": true, because its cache is not staged'
             raise LayoutMismatchError("the KV cache cannot be resharded", where=WHERE, why=why)
@@ -316,7 +316,7 @@ class Loads:
         if error is None:
             self._report(loading, None)
             return
-        runtime.notify(Action.DECLINE, load.source, range(len(load.source.addresses)))
+        runtime.notify(Decline, load.source, range(len(load.source.addresses)))
         if seconds := self._choose_grace(loading, error):
             loading.awaits_abort = True
             runtime.loop.call_soon_threadsafe(runtime.loop.call_later, seconds, self._engine.run, self._end_grace, loading)

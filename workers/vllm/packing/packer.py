@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from kvferry.control import Piece
 from kvferry.errors import LayoutMismatchError, Stage, Where
 from kvferry.layout import Layout
-from kvferry.transfer.exchange.messages import MAX_BLOCKS, Request
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, Send
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.credits import Credit
 from kvferry.workers.handoff.packing import Cells, Move, Packed, Placement, SizedPiece
@@ -189,7 +189,7 @@ class PackedCredits:
         sources: The address of each prefill rank that sends any KV, with a template for the requests to it.
     """
 
-    def __init__(self, packer: Packer, load: Load, request: Request, max_slots: int) -> None:
+    def __init__(self, packer: Packer, load: Load, request: Send, max_slots: int) -> None:
         self._packer = packer
         self._load = load
         self._request = request
@@ -267,7 +267,7 @@ class PackedCredits:
             planned.append(Credit(packed.build_copies, packed.num_slots, tuple(sources)))
         return planned
 
-    def _build_request(self, call: Call, pieces: tuple[Piece, ...], end_token: int) -> tuple[str, Request]:
+    def _build_request(self, call: Call, pieces: tuple[Piece, ...], end_token: int) -> tuple[str, Send]:
         round_number = self._num_rounds[call.rank] + 1
         divisor = round_number * (round_number + 1) if end_token else round_number
         if divisor > 1:

@@ -20,7 +20,7 @@ from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.security.members import use_given_credentials
-from kvferry.transfer.exchange.messages import Action, Fill, Request
+from kvferry.transfer.exchange.messages import Decline, Fill, Renew
 from kvferry.workers.attachment import Attachment, EngineSession
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.handoff.direct.paths import DirectPaths
@@ -175,25 +175,25 @@ class Runtime:
     def has_sidecar(self) -> bool:
         return self.connection.attachment is not None and not self.connection.is_lost
 
-    def notify(self, action: Action, source: Source, ranks: Iterable[int]) -> None:
-        """Tell some ``ranks`` of a prefill instance to free (DECLINE) or keep (RENEW) a prompt's KV, without waiting.
+    def notify(self, action: type[Decline | Renew], source: Source, ranks: Iterable[int]) -> None:
+        """Tell some ``ranks`` of a prefill instance to free or keep a prompt's KV, without waiting.
 
         Any thread may call this. If the message is lost, a rank frees the KV when its ``keep_seconds`` have passed.
         """
         if self.has_sidecar():
             self.engine.run(self._post_notices, action, source, ranks)
-        elif action is Action.DECLINE:
+        elif action is Decline:
             # Without a sidecar, this rank makes the call with which routers free KV.
             for address in {source.addresses[rank] for rank in ranks}:
                 self.tasks.submit(self.endpoint.call(address, api.DECLINE, source.name, self.load_seconds))
 
-    def _post_notices(self, action: Action, source: Source, ranks: Iterable[int]) -> None:
+    def _post_notices(self, action: type[Decline | Renew], source: Source, ranks: Iterable[int]) -> None:
         dp_rank = (source.dp_rank or 0) % RESHARDING_OFFSET
         # A prefill rank's second staging pool has a data-parallel rank of its own.
         dp_ranks = (dp_rank, RESHARDING_OFFSET + dp_rank) if source.resharding else (dp_rank,)
         for rank in ranks:
             for each in dp_ranks:
-                request = Request(source.name, action, rank=rank, dp_rank=each, seconds=self.load_seconds)
+                request = action(source.name, rank=rank, dp_rank=each, seconds=self.load_seconds)
                 self.engine.post(Fill(new_key(), ((source.addresses[rank], request),)))
 
     def _connect(self, attachment: Attachment) -> Link:

@@ -194,7 +194,7 @@ async def test_handoff_reports_are_bounded_and_a_reused_request_id_starts_a_new_
 
     def send(name, num_segments):
         for number in range(num_segments):
-            table.track(0, m.Request(name, number=number), TICKET, lambda _: None)(m.Answer(reports=(report,)))
+            table.track(0, m.Send(name, number=number), TICKET, lambda _: None)(m.Answer(reports=(report,)))
 
     for num_segments in (3, 2):
         send("r", num_segments)
@@ -270,7 +270,7 @@ async def test_peer_that_restarts_while_its_channel_opens_is_not_taken_for_unrea
 
 async def test_peer_that_sends_an_invalid_frame_is_disconnected_without_affecting_other_handoffs(cluster, engines):
     await hand_off(*engines, "before")
-    waiting = m.Call(1, m.Request("later", m.Action.AWAIT_START, early=True))
+    waiting = m.Call(1, m.AwaitStart("later", early=True))
     requests = [{"name": "x" * 10000}, {"name": "r", "rank": -1}, {"name": "r", "action": 9}, {"name": "r", "seconds": np.nan}]
     for invalid in (*INVALID_FRAMES, encode_frames([waiting] * 2), *(pack(t=2, id=1, request=each) for each in requests)):
         async with await connect_as_peer(cluster.p) as peer:
@@ -307,12 +307,12 @@ async def test_kv_request_with_an_invalid_destination_fails_without_affecting_la
         for number, (ticket, fields) in enumerate(cases):
             prefill[0][0].begin(StepPlan((Prompt(f"r{number}", f"r{number}", (BLOCKS,), has_all_tokens=True),)))
             prefill[0][0].end()
-            request = m.Request(f"r{number}", **{"num_blocks": 3} | fields)
+            request = m.Send(f"r{number}", **{"num_blocks": 3} | fields)
             peer.send(m.Call(number, request, ticket.grant, encode_pool(ticket)))
             error = (await peer.receive())["error"]
             assert error["reason"] != "internal", (ticket, fields)
         assert "--block-size" in error["hint"]
-        peer.send(m.Call(100, m.Request("r", num_blocks=3), good.grant, b"\xff"))
+        peer.send(m.Call(100, m.Send("r", num_blocks=3), good.grant, b"\xff"))
         assert "invalid ticket" in (await peer.receive())["error"]["what"]
     await hand_off(prefill, decode)
     assert prefill[0][0].connection.select_session() is session
@@ -348,7 +348,7 @@ async def test_invalid_responses_fail_only_the_loads_from_that_peer(cluster, eng
             assert not await wait_for_load(agent)
             assert await peer.receive() is None
     async with await accepted.get() as peer:
-        assert (await peer.receive())["request"]["action"] == m.Action.DECLINE
+        assert (await peer.receive())["request"]["t"] == m.Decline.__struct_config__.tag
     await hand_off(*engines)
 
 
@@ -369,13 +369,13 @@ async def test_requests_to_a_frozen_peer_fail_at_once_until_it_responds(monkeypa
             hurried.setattr("kvferry.transfer.exchange.channel._PING_SECONDS", 0.001)
             locations.put_nowait(before)
             for name in ("in flight", "queued"):
-                caller.call(address, m.Request(name), TICKET, answers.put_nowait)
+                caller.call(address, m.Send(name), TICKET, answers.put_nowait)
                 assert "frozen" in (await answers.get()).error.why
 
         locations.put_nowait(after)
         decline = (await peer.receive())["request"]
-        assert (decline["name"], decline["action"]) == ("queued", m.Action.DECLINE)
-        caller.call(address, m.Request("later"), TICKET, answers.put_nowait)
+        assert (decline["name"], decline["t"]) == ("queued", m.Decline.__struct_config__.tag)
+        caller.call(address, m.Send("later"), TICKET, answers.put_nowait)
         caller.flush()
         peer.send(m.Answer((await peer.receive())["id"]))
         assert (await answers.get()).error is None
@@ -407,7 +407,7 @@ async def test_invalid_messages_of_a_rank_close_only_its_channel(cluster, engine
     size = CACHE.block_tokens
     async with await connect_as_rank(pool_dir, hello, marks.fd) as rank:
         for wanted in (receive(size, (-1,), 0, 1), receive(0, (), -size, 1), receive(size, (0,), 0, np.nan)):
-            rank.send(m.Fill(1, ((cluster.d.control, m.Request("r")),), wanted))
+            rank.send(m.Fill(1, ((cluster.d.control, m.Send("r")),), wanted))
             assert "cannot be received" in (await rank.receive())["error"]["what"]
     await hand_off(*engines)
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvferry.kvstore.daemon.handoff.peers import Peers
-from kvferry.transfer.exchange.messages import Action
+from kvferry.transfer.exchange.messages import Renew, Send
 from kvferry.transfer.exchange.turns import Turns
 from tests.kvstore.daemon.cluster import cluster_in
 from tests.support.daemons import Control
@@ -23,7 +23,7 @@ async def test_kv_of_queued_loads_is_freed_when_their_receiver_is_lost(tmp_path,
         before = dict(peer.calls)
         receive(self, peer, messages)
         channels.add(peer.channel)
-        answered.update((before[each][0].name, before[each][0].action) for each in before.keys() - peer.calls.keys())
+        answered.update((before[each][0].name, type(before[each][0])) for each in before.keys() - peer.calls.keys())
 
     def waits(self, turn, now):
         if turn.name == "partial":
@@ -44,7 +44,7 @@ async def test_kv_of_queued_loads_is_freed_when_their_receiver_is_lost(tmp_path,
         for name, blocks in {"partial": range(16), "watched": [16], "unwatched": [17]}.items():
             p.prefill(name, blocks)
             d.load(name, blocks, p, early=name == "watched")
-        await d.until(lambda: answered >= {("partial", Action.SEND), ("watched", Action.RENEW), ("unwatched", Action.RENEW)})
+        await d.until(lambda: answered >= {("partial", Send), ("watched", Renew), ("unwatched", Renew)})
         assert not p.poll().sent
         (channels.pop() if lost == "channel" else d.agent.engine._outbox.link).disconnect()
         await p.until(lambda: len(p.sent) >= 3)

@@ -19,7 +19,7 @@ async def test_probe_does_not_overtake_the_announcement_of_its_path(monkeypatch)
     exposed = m.Exposed(1, (DevicePath.NIXL,), 0, b"")
     with theirs:
         theirs.sendall(encode_frames([exposed]))
-        channel.submit(m.Request("probe", early=True, path=DevicePath.NIXL, is_probe=True), None, print)
+        channel.submit(m.Send("probe", early=True, path=DevicePath.NIXL, is_probe=True), None, print)
         channel.close()
     assert [name for name, _, _ in exchange.method_calls if name in ("receive", "submit")] == ["receive", "submit"]
     exchange.receive.assert_called_once_with([exposed])

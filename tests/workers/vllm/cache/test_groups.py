@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.errors import ProtocolError
-from kvferry.transfer.exchange.messages import Offer, Request
+from kvferry.transfer.exchange.messages import Offer, Send
 from kvferry.transfer.exchange.reading import locate
 from kvferry.types import RequestId
 from kvferry.workers.vllm.groups import Groups, order_blocks
@@ -56,7 +56,7 @@ def needed(case: Case) -> set[tuple[int, int]]:
 
 def read(lengths, num_cached, num_blocks, num_missing=()):
     """Return the positions of an offer that a reader's missing blocks come from."""
-    request = Request(NAME, num_blocks=num_blocks, num_cached=num_cached, num_missing=num_missing)
+    request = Send(NAME, num_blocks=num_blocks, num_cached=num_cached, num_missing=num_missing)
     runs = locate(Offer(1, NAME, lengths), SIZE, request, None).find_runs(0, num_blocks * SIZE)
     return [token // SIZE for first, end in runs for token in range(first, end, SIZE)]
 

@@ -18,7 +18,7 @@ from kvferry.errors import PeerUnavailableError, StaleGrantError
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.proto.codec import api, rpc
-from kvferry.transfer.exchange.messages import Action, Answer
+from kvferry.transfer.exchange.messages import Answer, Decline
 from kvferry.transfer.exchange.reading import make_ended_error, make_refusal
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.vllm.handoff.agent import TransferAgent
@@ -103,7 +103,7 @@ async def test_decode_delays_recomputing_after_a_prefill_crash_or_abort_so_that_
     declined = asyncio.Event()
 
     def refuse(request, reply):
-        if request.action is Action.DECLINE:
+        if isinstance(request, Decline):
             declined.set()
         reply(Answer(error=error))
 

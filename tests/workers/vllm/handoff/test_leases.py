@@ -2,10 +2,9 @@
 
 import pytest
 
-from kvferry.transfer.exchange.actions import Renew
-from kvferry.transfer.exchange.messages import Offer, Pages, PageState
+from kvferry.transfer.exchange.messages import Offer, Pages, PageState, Renew
 from kvferry.transfer.exchange.offers import OfferTable
-from kvferry.transfer.exchange.sends import Tick
+from kvferry.transfer.exchange.sends import Requested, Tick
 from kvferry.workers.vllm.messages.params import Renewals
 from tests.fakes.transfer_engine import TICKET
 
@@ -23,6 +22,6 @@ def test_lease_on_prefilled_kv_is_renewed_while_its_decode_request_is_queued(que
         if now > queued_seconds:
             renewals.discard("decode")
         for name in renewals.take_due(now):
-            table.handle(Renew(now, name), now)
+            table.handle(Requested(now, Renew(name)), now)
         expired |= {names[released.key]: now for released in table.handle(Tick(), now)}
     assert expired == {"abandoned": 61, "queued": expiry}
