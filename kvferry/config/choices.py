@@ -112,9 +112,9 @@ class Placement(Enum):
     LOAD = "load"
     """Select the instance with the fewest requests in flight."""
     JOINT = "joint"
-    """Select the pair or local prefill with the lowest predicted time to first token."""
+    """Select the pair or local prefill with the lowest predicted cost, without giving instances duties."""
     AUTO = "auto"
-    """``PREFIX`` until the engines have been timed, then ``JOINT``. Local prefill needs a TPOT objective."""
+    """``PREFIX`` until the engines have been timed, then the lowest predicted cost, with duties."""
 
 
 class Engine(Enum):

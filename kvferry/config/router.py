@@ -186,8 +186,8 @@ class RouterConfig(AdmissionOptions):
     )
     stall_timeout: float = routing_option(
         20.0,
-        "Eject an instance that has requests but makes no progress for this long. Must exceed its longest engine step. "
-        "0 or none disables ejection.",
+        "Eject a vLLM or SGLang instance that has requests but makes no progress for this long. Must exceed its longest "
+        "engine step. 0 or none disables ejection.",
         lambda text: parse_timeout(text) or NO_TIMEOUT_SECONDS,
         metavar="DURATION",
     )
