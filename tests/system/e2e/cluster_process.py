@@ -92,6 +92,11 @@ class ClusterProcess:
         """Return the URL of each reference worker, by its node. No other engine of ``kvferry up`` serves HTTPS."""
         return {each["node"]: each["name"] for each in self.state()["instances"] if each["name"].startswith("https://")}
 
+    def lists_stores(self) -> bool:
+        """Return whether the router knows each reference worker's store, which announces itself apart from the worker."""
+        listed = {node["node"] for node in self.state()["nodes"]}
+        return all(f"{node}.store0" in listed for node in self.list_workers())
+
     def read_health(self) -> dict[str, dict[str, Any]]:
         """Return what each reference worker tells its routers, by its node. Raises httpx.TransportError."""
         with httpx.Client(verify=get_router_context(), timeout=60, trust_env=False) as http:
@@ -216,6 +221,7 @@ def started(
     cluster = cls(process, run_dir)
     try:
         cluster.wait_ready()
+        wait_until(cluster.lists_stores, 60, "the router lists each worker's store")
         yield cluster
     finally:
         cluster.http.close()
