@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any
 
+from kvferry.handoff import Grant
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.pool import BlockPool
 from kvferry.transfer.grants import Command, GrantTable
@@ -92,6 +93,12 @@ class CheckedStore(Store):
     """``port.requests`` must list every grant that it has opened."""
 
     port: DataPort
+
+    def open_grant(self, *arguments: Any, **named: Any) -> Grant:
+        """List the grant here, because one whose blocks are all cached opens no window."""
+        grant = super().open_grant(*arguments, **named)
+        self.port.requests[grant.grant, grant.epoch] = grant.request
+        return grant
 
 
 def _checked(name: str) -> Callable[..., Any]:
