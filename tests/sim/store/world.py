@@ -204,12 +204,14 @@ class World(Run):
         is_done = False
         num_hits = 0
         now = asyncio.get_running_loop().time
-        deadline = now() + _MAX_IOS_PER_PUT * self.plan.io_seconds
+        deadline = 0.0
 
         async def read(tenant, _):
-            nonlocal num_hits
+            nonlocal num_hits, deadline
             while not is_done and not self.violations:
                 is_hit = bool(await self._calls.get(tenant, value))
+                if not num_hits:  # Until a read hits, the put waits for something else, such as a disk tier that is opening.
+                    deadline = now() + _MAX_IOS_PER_PUT * self.plan.io_seconds
                 num_hits += is_hit
                 if num_hits >= _MAX_OVERTAKING_READS and not is_done and now() > deadline:
                     self.violate(f"starved put: {num_hits} reads have overtaken the replacement of {value}")
