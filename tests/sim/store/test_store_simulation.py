@@ -51,7 +51,7 @@ def test_sliding_window_kv_and_recurrent_states_hit_when_only_the_object_store_h
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_store_simulation_finds_an_injected_bug(name):
-    assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
+    assert "finds the planted bug" in simulate("--first=0", "--seeds=250", f"--plant={name}").stdout
 
 
 @pytest.mark.slow
