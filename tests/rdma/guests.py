@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import defaultdict, deque
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -32,15 +33,23 @@ def count_guests(jobs):
 
 
 def run_guests(launcher, tests, max_guests, show):
-    """Divide the node IDs ``tests`` among guests, call ``show`` with each line that they print, and return their failures."""
-    num_guests = min(max_guests, len(tests))
+    """Run the node IDs ``tests`` in guests, call ``show`` with each line that they print, and return their failures.
+
+    Each file gets a new guest. Under User-Mode Linux, a process hangs or crashes once its scattered pages take all the mappings
+    that the host allows (``vm.max_map_count``). One pytest process for the whole suite gets there when a test imports torch.
+    """
+    by_file = defaultdict(list)
+    for test in tests:
+        by_file[test.partition("::")[0]].append(test)
+    waiting = deque(by_file.values())
+    guests = []
+    running = []
     with ExitStack() as stack:
-        guests = []
-        for index in range(num_guests):
-            command = _build_command(launcher, tests[index::num_guests])
-            guests.append(_Guest(stack, f"guest {index + 1}", command, show))
-        running = guests
-        while running:
+        while waiting or running:
+            while waiting and len(running) < max_guests:
+                guest = _Guest(stack, f"guest {len(guests) + 1}", _build_command(launcher, waiting.popleft()), show)
+                guests.append(guest)
+                running.append(guest)
             time.sleep(_POLL_SECONDS)
             running = [guest for guest in running if guest.poll()]
     failures = [guest.failure for guest in guests if guest.failure]
@@ -82,6 +91,7 @@ class _Guest:
             if time.monotonic() - self._printed_at < MAX_SILENT_SECONDS:
                 return True
             self._fail(f"has printed nothing for {MAX_SILENT_SECONDS} s")
+            self._process.terminate()
         elif status != 0:
             self._fail(f"exited with status {status}")
         return False

@@ -16,7 +16,7 @@ def run(tmp_path):
     return run_script
 
 
-def test_guests_share_the_tests_and_report_while_all_of_them_run(run, tmp_path):
+def test_each_file_gets_a_guest_that_reports_while_others_run(run, tmp_path):
     lines = []
 
     def show(line):
@@ -25,8 +25,9 @@ def test_guests_share_the_tests_and_report_while_all_of_them_run(run, tmp_path):
             (tmp_path / "seen").touch()
 
     script = 'all=$*; echo "${all#*--durations=10 }"; until [ -e seen ]; do sleep 0.05; done; echo 1 passed'
-    assert run(script, ("a", "b", "c"), show) == []
-    assert sorted(lines[:2]) == ["guest 1: a c", "guest 2: b"]
+    assert run(script, ("a::1", "b::1", "a::2", "c::1"), show) == []
+    assert sorted(lines[:2]) == ["guest 1: a::1 a::2", "guest 2: b::1"]
+    assert "guest 3: c::1" in lines
 
 
 def test_failure_in_one_guest_fails_the_run(run):
