@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import os
+import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -19,8 +22,17 @@ from tests.transfer.native.native_rig import Pair, until, words
 MIB = 1 << 20
 
 
+def list_threads() -> set[int]:
+    return set(map(int, os.listdir("/proc/self/task")))  # noqa: PTH208
+
+
 def threads() -> int:
-    return len(os.listdir("/proc/self/task"))  # noqa: PTH208
+    return len(list_threads())
+
+
+def read_cpu_seconds(thread: int) -> float:
+    nanoseconds, *_ = Path(f"/proc/self/task/{thread}/schedstat").read_text().split()
+    return int(nanoseconds) / 1e9
 
 
 def stays_flat(step: Callable[[int], None], rounds: int, warm: int) -> None:
@@ -129,15 +141,19 @@ def test_closed_endpoints_leak_nothing(make_pair: MakePair) -> None:
 
 
 def test_an_idle_pair_uses_no_cpu(make_pair: MakePair) -> None:
-    """An idle pair neither spins nor polls frequently: it uses at most 0.5% of a CPU over one second."""
+    """Only the pair's threads and the polling one count, because earlier tests may have left busy threads in this process."""
+    others = list_threads() - {threading.get_native_id()}
     pair = make_pair()
     pair.target.open(1)
     assert pair.move(Verb.WRITE, [0], [0], [100]) is Status.OK
     pair.target.look(0.2)
+    own = list_threads() - others
+    assert len(own) > 1
+    gc.collect()  # A full collection would run on the polling thread.
     begun = time.monotonic()
-    used = time.process_time()
+    used = sum(map(read_cpu_seconds, own))
     pair.target.endpoint.events(0)
     pair.poll(1.0)
     pair.poll(1.0)
-    share = (time.process_time() - used) / (time.monotonic() - begun)
+    share = (sum(map(read_cpu_seconds, own)) - used) / (time.monotonic() - begun)
     assert share < 0.02, f"{share:.1%} of a processor"
