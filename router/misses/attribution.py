@@ -48,6 +48,7 @@ class Circumstances(msgspec.Struct):
         is_shared: It has requests that did not come through this router.
         bypass: Why it did not look for a cached prefix, if it did not.
         reset_at: When it was last seen to restart or clear its cache.
+        has_base_stopped: The instance that computed the earlier prompt is another one, and has since stopped or restarted.
         removed_at: When it last evicted a block, or infinity unless its KV events tell.
         num_stored: The longest prefix that the directory listed in a store, in tokens.
         may_fetch: The placement allowed it to read from other instances' stores.
@@ -75,6 +76,7 @@ class Circumstances(msgspec.Struct):
     holder: str = ""
     store_tokens: float = 0
     short_host_pool: str = ""
+    has_base_stopped: bool = False
 
 
 def estimate_reusable(match: Match) -> int:
@@ -151,6 +153,8 @@ def _explain_loss(match: Match, base: Visit, seen: Circumstances, reusable: int)
         return Cause.WEIGHTS_CHANGED, ""
     if (seen.num_stored or seen.lookup) and (found := _explain_store(seen, visit.num_cached)):
         return found
+    if seen.has_base_stopped:
+        return Cause.CACHE_RESET, f"{base.instance} has stopped or restarted"
     if visit.instance not in (base.instance, base.decode):
         return Cause.ROUTED_ELSEWHERE, f"last on {base.instance}"
     if is_same_instance and None not in (base.rank, visit.rank) and base.rank != visit.rank:

@@ -59,7 +59,7 @@ _DESCRIPTIONS = {
     Cause.ROUTED_ELSEWHERE: "Another instance or data-parallel rank computed the prefix.",
     Cause.NOT_READY: "The earlier request with this prefix was still in prefill, or had ended before that was done.",
     Cause.EVICTED: "The prefix was evicted, or has expired.",
-    Cause.CACHE_RESET: "The instance has restarted or cleared its cache.",
+    Cause.CACHE_RESET: "The instance that had the prefix has stopped, restarted or cleared its cache.",
     Cause.BELOW_BLOCK: "The shared tokens do not fill a block, and only whole blocks are cached.",
     Cause.NO_STATE: "The model needs a recurrent state where the shared prefix ends, and none was kept there.",
     Cause.SLOW_FETCH: "A store had the prefix, but fetching it was, or was expected to be, too slow.",

@@ -80,7 +80,8 @@ def create_monitor(name, block_tokens, num_blocks, **attributes):
     monitor.adapters = ["tuned"]
     monitor.rank_loads = [0]
     monitor.weights = "v0"
-    monitor.reset_at = -math.inf
+    monitor.restarted_at = -math.inf
+    monitor.is_leaving = False
     monitor.store = monitor.mirror = monitor.reports_hits = None
     monitor.host_pool = None
     monitor.hit_tokens = 0
@@ -103,6 +104,7 @@ class Tracking:
     def dispatch(self, path, raw, monitor, *, drops_billing=False, rank=None):
         """Return a function that takes the engine's counts and response, and returns the request's misses."""
         self.clock.advance(2)
+        self.ledger.in_service[monitor.instance.label] = monitor
         body = bodies.read(bytearray(raw))
         run = SimpleNamespace(position=Position(None, lambda: 0.0), progress=OutputProgress(0.0), stats=RequestStats())
         prompt = split(body, bodies.encode_messages(body), self.ledger.seed, drops_billing)
@@ -226,7 +228,7 @@ class World:
                 self._send("new_content", Chat(TEXT, "filler", (), "", (("user", filler, ""),)), None)
             case "cache_reset":
                 engine.blocks.clear()
-                engine.monitor.reset_at = self.tracking.clock.now() + 1
+                engine.monitor.restarted_at = self.tracking.clock.now() + 1
             case "weights_changed":
                 engine.blocks.clear()
                 engine.monitor.weights = f"v{rng.random()}"

@@ -187,6 +187,7 @@ class ProxyBackend(ABC, Generic[M]):
                 self._watches[name] = self.spawn(self._watch_absent(monitor))
             elif now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS and name not in self._static:
                 self._forget(name)
+        self.misses.in_service = {each.label: self.monitors[each.name] for each in instances}
         self.withdrawals.apply()
         self.weights.apply()
         self._sweep()

@@ -64,6 +64,7 @@ class MissLedger:
         self._channels = channels
         self._metrics = metrics
         self._spawn = spawn
+        self.in_service: Mapping[str, ProxyMonitor] = {}  # By label. The backend keeps this current.
         self.history = PromptHistory(secrets.randbits(64))
         self._has_warned = False
         self._num_lookups = _MAX_SAVED_LOOKUPS
@@ -118,6 +119,11 @@ class MissLedger:
                 self._metrics.counter("missed_tokens").labels(adapter or model, cause.value).inc(num_tokens)
         self._uncollected.clear()
         return totals
+
+    def has_stopped(self, label: str, since: float) -> bool:
+        """Return whether an instance is gone, is stopping, or has restarted after ``since``."""
+        monitor = self.in_service.get(label)
+        return monitor is None or monitor.is_leaving or monitor.restarted_at > since
 
     def warn_of_missing_counts(self) -> None:
         if not self._has_warned:
@@ -346,11 +352,13 @@ class MissTracker:
             (1 - cache.usage) * cache.num_blocks * cache.block_tokens / num_ranks,
             monitor.has_states,
             self._bypass or ("" if monitor.has_prefix_cache or monitor.store else "the instance has no prefix cache"),
-            monitor.reset_at,
+            monitor.restarted_at,
             num_ranks,
             bool(flight and flight.prefill.backlog.decodes.num_foreign),
         )
         seen.lacks_history = self._lacks_history
+        if (base := self._match.base) and base.instance != monitor.instance.label:
+            seen.has_base_stopped = self._ledger.has_stopped(base.instance, base.used_at)
         if host_pool := monitor.host_pool:
             spare_tokens = host_pool.spare_ratio * cache.num_blocks * cache.block_tokens / num_ranks
             num_queued = max(1, self._num_prefills / num_ranks) * self._match.visit.num_tokens

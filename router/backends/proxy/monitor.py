@@ -142,6 +142,7 @@ class ProxyMonitor:
         self._weight_version = ""
         self._listed_at = -math.inf
         self._down_at = -math.inf
+        self._sidecar_changed_at = -math.inf
         self._forgot_weights_at = -math.inf
         self._catalog = catalog
         self._clock = clock
@@ -154,6 +155,8 @@ class ProxyMonitor:
     def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
         """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
         if node is not self.instance.node and node != self.instance.node:
+            if self.instance.node and self.instance.node.address != node.address:
+                self._sidecar_changed_at = self._clock.now()
             kv_format = replace(self.instance.kv_format, fingerprint=worker.fingerprint, layout=replace(worker.layout, blocks=0))
             kv_format = replace(kv_format, kv_settings=worker.kv_settings, target_format=worker.target_format)
             kv_format = replace(kv_format, resharded_format=worker.resharded_format, is_local=_is_local(kv_format.engine, role))
@@ -236,6 +239,11 @@ class ProxyMonitor:
 
     def was_down_after(self, moment: float) -> bool:
         return max(self.reset_at, self._down_at) > moment
+
+    @property
+    def restarted_at(self) -> float:
+        """When it or its sidecar last seemed to restart. No check fails if it was not listed in between."""
+        return max(self.reset_at, self._sidecar_changed_at)
 
     @property
     def num_ranks(self) -> int:

@@ -394,3 +394,18 @@ def test_missing_count_of_cached_tokens_does_not_look_like_a_hit(caplog):
         tracking.dispatch(MESSAGES, json.dumps(body).encode(), monitor)(400, None, response := {"id": "msg_1"})
         assert response["kvferry"] == {"misses": None}
     assert caplog.text.count("--enable-prompt-tokens-details") == 1
+
+
+@pytest.mark.parametrize("change", ["none", "gone", "stopping", "restarted"])
+def test_miss_is_blamed_on_the_restart_of_the_instance_that_had_the_prefix(change):
+    instance = Instance()
+    first = instance.monitor
+    instance.send(chat("", write(1024)), 1024, 0)
+    first.is_leaving = change == "stopping"
+    if change == "restarted":
+        first.restarted_at = instance.tracking.clock.now() + 1
+    if change == "gone":
+        instance.tracking.ledger.in_service.clear()
+    instance.monitor = create_monitor("b", 16, 1000)
+    expected = (Cause.ROUTED_ELSEWHERE, "last on a") if change == "none" else (Cause.CACHE_RESET, "a has stopped or restarted")
+    assert instance.send(chat("", write(1024)), 1024, 0) == expected
