@@ -157,7 +157,8 @@ class CopyProgress:
 class FetchBlocks:
     """Asks a node to fetch cached blocks from ``source``, which must use the same block size.
 
-    ``keys`` are in token order. With ``spare_only``, only idle blocks may be evicted to make room.
+    ``keys`` are in token order. With ``spare_only``, only idle blocks may be evicted to make room. With ``unused_seconds``,
+    only blocks that have been unused for longer.
     """
 
     source: NodeAddress
@@ -166,7 +167,11 @@ class FetchBlocks:
     namespace: Namespace = NO_NAMESPACE
     copy_id: str = ""
     stamp: int = 0
+    unused_seconds: float = 0.0
 
+
+HAND_OVER_SECONDS = 20.0
+"""How long a stop waits for peers to take over a store. The rest of Kubernetes' default grace period of 30 s is the engine's."""
 
 RESHARDING_OFFSET = 100_000
 """A vLLM rank opens its pool for resharded hand-offs as a rank of a further engine, by adding this to its local and DP ranks."""

@@ -57,15 +57,14 @@ class Block:
         """Return the value of ``field`` for each of ``blocks``. The native core's subclass reads them faster."""
         return list(map(attrgetter(field), blocks))
 
-    def is_idle(self, now: float, seconds: float, limited: Container[Namespace]) -> bool:
-        """Return whether the block may be evicted to make room for a replica of another node's popular prefix.
+    def is_unused(self, now: float, seconds: float, limited: Container[Namespace]) -> bool:
+        """Return whether the block may be evicted to make room for another node's blocks.
 
-        It must have been cached for ``seconds`` without a hit, and must not be protected from eviction. Blocks of the tenants in
-        ``limited``, which have a quota, never qualify.
+        It must have been unused for ``seconds``, and must not be protected from eviction. Blocks of the tenants in ``limited``,
+        which have a quota, never qualify.
         """
         return (
-            not self.uses
-            and self.key is not None
+            self.key is not None
             and self.state is BlockState.FREE
             and self.pin is None
             and not self.retained_until

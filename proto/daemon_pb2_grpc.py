@@ -914,6 +914,11 @@ class AttachmentServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesResponse.FromString,
                 _registered_method=True)
+        self.HandOver = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/HandOver',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.HandOverRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.HandOverResponse.FromString,
+                _registered_method=True)
 
 
 class AttachmentServiceServicer(object):
@@ -1056,6 +1061,14 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def HandOver(self, request, context):
+        """Copy the sidecar's stores to its peers and tiers, because the engine is about to stop. The sidecar goes on serving. The call
+        returns once nothing is left to copy, and at most 20 seconds after the first call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AttachmentServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1153,6 +1166,11 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     servicer.RemoveValues,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesResponse.SerializeToString,
+            ),
+            'HandOver': grpc.unary_unary_rpc_method_handler(
+                    servicer.HandOver,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.HandOverRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.HandOverResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1669,6 +1687,33 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/RemoveValues',
             kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.RemoveValuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HandOver(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/HandOver',
+            kvferry_dot_proto_dot_daemon__pb2.HandOverRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.HandOverResponse.FromString,
             options,
             channel_credentials,
             insecure,

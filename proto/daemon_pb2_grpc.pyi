@@ -312,6 +312,10 @@ class AttachmentServiceStub:
     """
     RemoveValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]
     """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
+    HandOver: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.HandOverRequest, _daemon_pb2.HandOverResponse]
+    """Copy the sidecar's stores to its peers and tiers, because the engine is about to stop. The sidecar goes on serving. The call
+    returns once nothing is left to copy, and at most 20 seconds after the first call.
+    """
 
 @_typing.type_check_only
 class AttachmentServiceAsyncStub(AttachmentServiceStub):
@@ -362,6 +366,10 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """
     RemoveValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]  # type: ignore[assignment]
     """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
+    HandOver: _aio.UnaryUnaryMultiCallable[_daemon_pb2.HandOverRequest, _daemon_pb2.HandOverResponse]  # type: ignore[assignment]
+    """Copy the sidecar's stores to its peers and tiers, because the engine is about to stop. The sidecar goes on serving. The call
+    returns once nothing is left to copy, and at most 20 seconds after the first call.
+    """
 
 class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
     """The API for the local worker, served only on each pool's Unix socket."""
@@ -523,5 +531,15 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.RemoveValuesResponse, _abc.Awaitable[_daemon_pb2.RemoveValuesResponse]]:
         """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
+
+    @_abc_1.abstractmethod
+    def HandOver(
+        self,
+        request: _daemon_pb2.HandOverRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.HandOverResponse, _abc.Awaitable[_daemon_pb2.HandOverResponse]]:
+        """Copy the sidecar's stores to its peers and tiers, because the engine is about to stop. The sidecar goes on serving. The call
+        returns once nothing is left to copy, and at most 20 seconds after the first call.
+        """
 
 def add_AttachmentServiceServicer_to_server(servicer: AttachmentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

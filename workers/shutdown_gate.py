@@ -19,6 +19,7 @@ from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from types import FrameType
+from urllib.parse import quote, unquote_to_bytes
 
 from kvferry.common.memfd import create_memfd
 from kvferry.common.supervisor import restarting
@@ -26,6 +27,7 @@ from kvferry.common.supervisor import restarting
 POLL_SECONDS = 0.1
 
 _VARIABLE = "_KVFERRY_SHUTDOWN_GATE"
+_SIDECAR = "sidecar"  # Such a line of the log has a socket directory, and the others have a process ID.
 # Signals within this interval count as one, because a wrapper such as timeout(1) signals both its child and the process group.
 _SAME_SIGNAL_SECONDS = 0.5
 
@@ -70,6 +72,13 @@ class ShutdownGate:
     def open(self) -> None:
         """Open the gate, whichever processes hold it."""
         self._append(_GateEvent.OPEN)
+
+    def add_sidecar(self, socket_dir: Path) -> None:
+        """Record a sidecar that ends with the engine."""
+        os.write(self._fd, f"{_SIDECAR} {quote(os.fsencode(socket_dir.absolute()))}\n".encode())
+
+    def list_sidecars(self) -> set[Path]:
+        return {Path(os.fsdecode(unquote_to_bytes(value))) for event, value in self._read_log() if event == _SIDECAR}
 
     def guard_process(self) -> None:
         """Defer this process's SIGTERM handler while the gate is closed. Main thread only."""
@@ -129,11 +138,14 @@ class ShutdownGate:
     def _read(self) -> dict[str, set[int]]:
         """Return the processes that have logged each event."""
         pids: dict[str, set[int]] = {event: set() for event in _GateEvent}
-        *lines, _ = os.pread(self._fd, os.fstat(self._fd).st_size, 0).decode().split("\n")
-        for line in lines:
-            event, pid = line.split()
-            pids[event].add(int(pid))
+        for event, value in self._read_log():
+            if event != _SIDECAR:
+                pids[event].add(int(value))
         return pids
+
+    def _read_log(self) -> list[list[str]]:
+        *lines, _ = os.pread(self._fd, os.fstat(self._fd).st_size, 0).decode().split("\n")
+        return [line.split() for line in lines]
 
 
 def create_gate() -> ShutdownGate:

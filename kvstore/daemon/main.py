@@ -100,16 +100,15 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
 async def serve(config: DaemonConfig, is_hurried: Callable[[], bool] = lambda: False) -> AsyncIterator[BasePool]:
     """Run a sidecar inside this context, and yield its primary pool, the one that exists from start-up.
 
-    It uses the process's credentials, which :func:`run` chooses. On exit, the disk and object tiers save the blocks that
-    they lack, while they make progress and ``is_hurried()`` is False.
+    It uses the process's credentials, which :func:`run` chooses. On exit, peers take over its blocks, and the disk and
+    object tiers save those that they lack, unless ``is_hurried()`` becomes True.
     """
     config = complete_addresses(config)
     require_reachable("--listen", config.listen, config.advertise)
     require_reachable("--data-listen", config.data_listen, config.data_advertise)
     _warn_if_hidden(config)
     async with contextlib.AsyncExitStack() as stack:
-        sidecar = Sidecar(_with_defaults(config), stack)
-        sidecar.is_hurried = is_hurried
+        sidecar = Sidecar(_with_defaults(config), stack, is_hurried)
         async with sidecar.running() as node:
             yield node
 

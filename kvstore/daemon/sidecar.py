@@ -25,7 +25,7 @@ from kvferry.common.values import name_list
 from kvferry.common.waiting import shield
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
 from kvferry.config.common import AUTO_SIZE
-from kvferry.control import OpenRank
+from kvferry.control import Empty, OpenRank
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, HandoffReport, Ticket
 from kvferry.kvstore.daemon.attachment.opener import PoolOpener, PoolSpec, choose_disk_bytes, configure_transfer_pool
@@ -49,6 +49,7 @@ from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.kvstore.daemon.replication.drain import Drain
+from kvferry.kvstore.daemon.replication.hand_over import HandOver
 from kvferry.kvstore.daemon.rpc.cache import CACHE_METHODS
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
@@ -94,10 +95,11 @@ class _Pool:
 class Sidecar:
     """Owns a sidecar's pools, listeners and background tasks, which serve within the context :meth:`running`.
 
-    Closing ``stack`` afterwards releases all resources. Event loop only.
+    Closing ``stack`` afterwards releases all resources. ``is_hurried`` returns whether a shutdown must not wait any longer for
+    peers, or for the disk and object tiers. Event loop only.
     """
 
-    def __init__(self, config: DaemonConfig, stack: AsyncExitStack) -> None:
+    def __init__(self, config: DaemonConfig, stack: AsyncExitStack, is_hurried: Callable[[], bool] = lambda: False) -> None:
         self._config = config
         self._stack = stack
         self._pools: dict[PoolId, _Pool] = {}
@@ -152,8 +154,8 @@ class Sidecar:
             is_running=lambda: bool(self._tasks),
         )
         self._drain: Drain
-        self.is_hurried: Callable[[], bool] = lambda: False
-        """Returns whether a shutdown must not wait any longer for the disk and object tiers."""
+        self._is_hurried = is_hurried
+        self._hand_over = HandOver(self._progress, is_hurried)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[BasePool]:
@@ -200,18 +202,26 @@ class Sidecar:
             await asyncio.gather(*(pool.services.leave() for pool in self._pools.values()))
 
     async def _flush(self) -> None:
-        """Save the cached blocks that the tiers lack, and the order of puts and deletes."""
+        """Pass the cached blocks to peers, save those that the tiers lack, and save the order of puts and deletes."""
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(pool.services.flush(_FLUSH_SECONDS, self._extend_flush)) for pool in self._pools.values()]
+            # An engine that has asked for the hand-over has also decided when it ends.
+            if not self._hand_over.has_begun and self._drain.count_left():
+                tasks.append(group.create_task(self._hand_over.wait_for(self._drain.migrate())))
             _, unfinished = await asyncio.wait(tasks, timeout=_STOP_SECONDS)
             if unfinished:  # A supervisor may kill this process before the tiers have finished.
                 await self._ordering.flush()
         await self._ordering.flush()
 
+    async def _serve_hand_over(self, _: Empty, __: rpc.Call) -> Empty:
+        flushes = (pool.services.flush(_FLUSH_SECONDS, is_last=False) for pool in self._pools.values())
+        await self._hand_over.wait_for(self._drain.migrate(), *flushes)
+        return Empty()
+
     def _extend_flush(self, progress: str) -> bool:
         """Report the progress of the tiers at shutdown, and return whether they may go on."""
         self._progress.report("flush", progress)
-        return not self.is_hurried()
+        return not self._is_hurried()
 
     def _list_opened_dirs(self) -> list[Path]:
         directories: list[Path] = []
@@ -356,6 +366,7 @@ class Sidecar:
             (api.OPEN_RANK, lambda request, _: self._opener.open_rank(request)),
             (api.OPEN_POOL, lambda request, _: self._opener.open_pool(request)),
             (api.REMOVE_VALUES, self._ordering.remove_values),
+            (api.HAND_OVER, self._serve_hand_over),
         ]
         if not pool_id.purpose.holds_kv:
             attachment = with_low_priority(attachment, self._is_moving_kv)

@@ -1,4 +1,4 @@
-"""Finds cold cached blocks that may be evicted to make room for a replica of a hot prefix.
+"""Finds cold cached blocks that may be evicted to make room for a replica of a hot prefix, or for a stopping peer's blocks.
 
 A block is *idle* if it has had no cache hit and has been unused for IDLE_SECONDS, the period over which the sidecar measures
 which prefixes are hot. Pinned and retained blocks are never idle. Neither are blocks of a namespace with a quota, whose share
@@ -7,9 +7,10 @@ must not shrink for others' replicas.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from kvferry.keys import BlockKey
+from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 
 IDLE_SECONDS = 60.0
@@ -41,7 +42,17 @@ def evict_idle(pool: BlockPool, blocks: int, kept: Collection[BlockKey], now: fl
     Returns False and evicts none unless the pool has :data:`ROOM` times as many idle blocks. That margin leaves room for the
     pool's own requests.
     """
+    if estimate_idle(pool, now) < ROOM * blocks:
+        return False
+    is_unused = _select_unused(pool, kept, now, IDLE_SECONDS)
+    return pool.evict_matching(blocks, lambda block: not block.uses and is_unused(block))
+
+
+def evict_unused(pool: BlockPool, blocks: int, kept: Collection[BlockKey], now: float, seconds: float) -> bool:
+    """Evict ``blocks`` blocks that have been unused for ``seconds`` and are not in ``kept``, or evict none and return False."""
+    return pool.evict_matching(blocks, _select_unused(pool, kept, now, seconds))
+
+
+def _select_unused(pool: BlockPool, kept: Collection[BlockKey], now: float, seconds: float) -> Callable[[Block], bool]:
     kept = set(kept)
-    return estimate_idle(pool, now) >= ROOM * blocks and pool.evict_matching(
-        blocks, lambda block: block.is_idle(now, IDLE_SECONDS, pool.quotas.limits) and block.key not in kept
-    )
+    return lambda block: block.is_unused(now, seconds, pool.quotas.limits) and block.key not in kept

@@ -13,8 +13,8 @@ from contextlib import contextmanager
 
 from kvferry.workers.resume.servers import ServerGroup
 
-# Routers check an instance every 2 s. A router that has not seen it leave takes its exit for a crash.
-_NOTICE_SECONDS = 3.0
+NOTICE_SECONDS = 3.0
+"""Routers check an instance every 2 s. A router that has not seen it leave takes its exit for a crash."""
 _POLL_SECONDS = 0.2
 _LEAVE = "leave"
 
@@ -71,5 +71,5 @@ class Departure:
         return self._is_busy()
 
     def _is_busy(self) -> bool:
-        needed_until = self._checked_at + _NOTICE_SECONDS
+        needed_until = self._checked_at + NOTICE_SECONDS
         return self.num_requests > 0 or asyncio.get_running_loop().time() < needed_until

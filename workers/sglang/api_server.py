@@ -73,8 +73,7 @@ class StatusAdapter:
         return self._server.announced
 
     def list_conditions(self) -> list[Feature]:
-        # After SIGTERM, tell routers that the instance is shutting down. kvferry need not delay the shutdown, because SGLang
-        # itself waits for running requests to end.
+        # After SIGTERM, tell routers that the instance is shutting down. SGLang itself waits for running requests to end.
         if self._manager.gracefully_exit:
             return [Feature.LEAVING]
         return [] if self._manager.is_pause or self._manager.is_healthy() else [Feature.UNHEALTHY]

@@ -131,6 +131,21 @@ _MOVES_WITH_KV = Feature(
     ),
 )
 
+_MOVES_AT_SHUTDOWN = Feature(
+    OptionalFeature.MOVES_AT_SHUTDOWN,
+    without="After SIGTERM, the store of a sidecar that SGLang has started is lost, and routers may take the exit for a crash.",
+    parts=(
+        Part(
+            Place.ANY_USE,
+            needs.SHUTDOWN,
+            declare_patches(
+                "to hand the store over after SIGTERM", {TOKENIZER: "sigterm_watchdog"}, replacement="a hook before a shutdown"
+            ),
+            start=process.start_moves_at_shutdown,
+        ),
+    ),
+)
+
 _AUDITS = Feature(
     OptionalFeature.AUDITS,
     without="Neither `kvferry verify` nor the continuous audit can check the instance's KV.",
@@ -544,6 +559,7 @@ _FEATURES = (
     _FAILOVER,
     _MOVE_ADMISSION,
     _MOVES_WITH_KV,
+    _MOVES_AT_SHUTDOWN,
     _AUDITS,
     _CACHE_FEED,
     _WITHDRAWAL,

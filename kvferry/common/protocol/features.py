@@ -22,7 +22,7 @@ class OptionalFeature(StrEnum):
     MOVE_ADMISSION = "move_admission"
     """The scheduler refuses to take over a running request from another instance if it has no room for the KV."""
     MOVES_AT_SHUTDOWN = "moves_at_shutdown"
-    """After SIGTERM, the engine waits until its requests have moved."""
+    """After SIGTERM, the engine waits until its requests have moved, and has its sidecar hand the store over."""
     CACHE_FEED = "cache_feed"
     RENDERING = "rendering"
     """The API server gives routers the tokens of a request on any API."""

@@ -1,9 +1,10 @@
-"""Takes a sidecar out of service: waits for requests in flight and migrates cached blocks."""
+"""Takes a sidecar out of service: waits for requests in flight and migrates cached blocks. A stop only migrates them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from kvferry.clock import Clock
@@ -19,6 +20,7 @@ from kvferry.node import NodeState
 log = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.25
+_MIGRATION_POLL_SECONDS = 0.02
 
 
 class Drain:
@@ -37,10 +39,11 @@ class Drain:
         self._count_requests = count_requests
         self._num_requests = 0
         self._requested = asyncio.Event()
+        self._is_migrating = asyncio.Event()
 
     def add(self, node: BasePool, migration: Migration | None) -> None:
         """Include another pool in future drains. A pool that opens during a drain is empty, so it is only told to reject work."""
-        if self._requested.is_set():
+        if self._requested.is_set() or (migration is not None and self._is_migrating.is_set()):
             node.lifecycle.drain(self._clock.now())
             return
         self._pools.append(node)
@@ -54,18 +57,39 @@ class Drain:
             node.lifecycle.drain(self._clock.now() + seconds)
             node.changed.set()
         self._requested.set()
+        self._is_migrating.set()
         await self._refresh_requests()
         while not self._node.drained.is_set():
             yield self._report_progress()
             await wait_for_event(self._node.drained, _POLL_SECONDS)
         yield self._report_progress()
 
+    async def migrate(self) -> None:
+        """Migrate the stores' blocks without draining the other pools, and return once none is waiting.
+
+        Blocks that are cached later follow in the background. The stores take no more blocks from peers.
+        """
+        if self._node.drained.is_set():
+            return
+        for node, migration in self._migrations.items():
+            node.lifecycle.drain(math.inf)
+            node.changed.set()
+            migration.rescan()
+        self._is_migrating.set()
+        while self._is_moving():  # noqa: ASYNC110
+            await asyncio.sleep(_MIGRATION_POLL_SECONDS)
+
+    def count_left(self) -> int:
+        """Return the number of blocks in the stores that no successor is known to have."""
+        return sum(migration.count_left() for migration in self._migrations.values())
+
     @restarting("the drain")
     async def run(self) -> None:
-        """Wait for a drain request and carry it out."""
-        await self._requested.wait()
+        """Wait for a drain or a migration to be requested, and carry it out."""
+        await self._is_migrating.wait()
         async with asyncio.TaskGroup() as group:
             migrations = [group.create_task(migration.run()) for migration in self._migrations.values()]
+            await self._requested.wait()
             while await self._poll() is not NodeState.STOPPED:  # noqa: ASYNC110 - the state machine measures idle time
                 await asyncio.sleep(_POLL_SECONDS)
             for task in migrations:
@@ -79,8 +103,11 @@ class Drain:
 
     async def _poll(self) -> NodeState:
         await self._refresh_requests()
-        busy = any(migration.moving for migration in self._migrations.values()) or self._count_holders() > 0
+        busy = self._is_moving() or self._count_holders() > 0
         return self._node.lifecycle.look(busy=busy, now=self._clock.now())
+
+    def _is_moving(self) -> bool:
+        return any(migration.moving for migration in self._migrations.values())
 
     def _count_holders(self) -> int:
         """Return the number of unfinished requests that the drain must wait for.
@@ -102,7 +129,7 @@ class Drain:
         num_blocks = sum(migration.blocks for migration in self._migrations.values())
         why = next((migration.why for migration in caches if migration.why), "")
         is_done = self._node.drained.is_set()
-        if is_done and (num_left := sum(migration.count_left() for migration in self._migrations.values())):
+        if is_done and (num_left := self.count_left()):
             left = f"{format_count(num_left, 'cached block')} left behind"
             why = f"{left}: {why}" if why else left
         error = ""

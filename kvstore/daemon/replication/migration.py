@@ -1,6 +1,7 @@
-"""Migrates a draining node's cached prefixes to a successor, at background priority.
+"""Migrates a draining or stopping node's cached prefixes to successors, at background priority.
 
-The node asks its successor to pull each prefix, as it does for a replica, and then to pin it if it is pinned here.
+The node asks a successor to pull each prefix, as it does for a replica, and then to pin it if it is pinned here. For a prefix
+without a pin, the successor evicts only blocks that have been unused for longer.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import contextlib
 import logging
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import takewhile
 from random import Random
 
@@ -17,6 +19,7 @@ import grpc.aio
 
 from kvferry.common import logs
 from kvferry.common.values import format_count
+from kvferry.common.waiting import wait_for_event
 from kvferry.control import FetchBlocks, PinPrompt
 from kvferry.errors import KvferryError, OutOfBlocksError, OverloadedError, PeerUnavailableError
 from kvferry.keys import BlockKey
@@ -28,6 +31,7 @@ from kvferry.kvstore.daemon.replication.holders import fetch_pool_counts, sample
 from kvferry.kvstore.daemon.replication.peers import successors
 from kvferry.kvstore.daemon.replication.replicator import FETCH
 from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.kvstore.pool.prompts import keys_up_to
 from kvferry.node import NodeInfo
@@ -76,6 +80,14 @@ class Migration:
         self._last_successor: NodeAddress | None = None  # The last node that accepted migrated blocks.
         self._moved_pins: set[tuple[BlockKey, Pin]] = set()  # The pins that a successor has taken over, by their last key.
         self._pin_refusal = ""
+        self._full: set[NodeAddress] = set()  # The nodes that have taken their share.
+        self._has_ended = False
+        self._wakeup = asyncio.Event()
+
+    def rescan(self) -> None:
+        """Look for newly cached prefixes now, and stay :attr:`moving` until none is left."""
+        self.moving = not self._has_ended
+        self._wakeup.set()
 
     def owns(self, owner: OwnerId) -> bool:
         """Return whether ``owner`` holds blocks only for the successor to pull them."""
@@ -117,6 +129,7 @@ class Migration:
             raise
         finally:
             self.moving = False
+            self._has_ended = True
             fields = logs.shown(blocks=self.blocks, left=self.count_left(), to=self.successor, why=self.why or None)
             log.log(logging.INFO if self._state.store_or_none else logging.DEBUG, "cache migration finished: %s", fields)
 
@@ -134,19 +147,20 @@ class Migration:
         if self._list_pins_left(Pin.HARD) and not is_last_try:  # A store that is still growing has more room soon.
             return False
         for info, pool in candidates:
-            self.successor = info.address
-            self.why = ""
-            if await self._move_to(info, pool):
-                return True
-        return False
+            if info.address not in self._full:
+                self.successor = info.address
+                self.why = ""
+                await self._move_to(info, pool)
+        return self._full.issuperset(info.address for info, _ in candidates)
 
     async def _candidates(self) -> list[tuple[NodeInfo, PoolCounts]]:
-        """Return the nodes that could take over the cache with the counts of their blocks, most free blocks first."""
+        """Return the nodes that could take over the cache with the counts of their blocks, most empty blocks first."""
         ours = self._describe()
         # Announce this node first, because a successor pulls only from a node that the directory lists.
         await self._directory.announce(ours, TTL_SECONDS)
         found = successors(ours, await self._directory.nodes())
-        return sorted(await sample_pools(found, self._random), key=lambda pair: pair[1].free, reverse=True)
+        sampled = await sample_pools(found, self._random)
+        return sorted(sampled, key=lambda pair: (pair[1].free - pair[1].cached, pair[1].free), reverse=True)
 
     def _list_pins_left(self, level: Pin) -> dict[BlockKey, tuple[BlockKey, ...]]:
         """Return the last key of each pinned prompt that no successor has pinned yet, and those of its other parts.
@@ -186,11 +200,12 @@ class Migration:
             except OutOfBlocksError as error:
                 self._pin_refusal = str(error)
 
-    async def _move_to(self, info: NodeInfo, pool: PoolCounts) -> bool:
+    async def _move_to(self, info: NodeInfo, pool: PoolCounts) -> None:
         """Copy this draining node's cached prefixes to the node ``info``, whose blocks are counted in ``pool``.
 
-        They take at most half of its free blocks and of those that it still gains, so that they do not flush its own cache.
-        Prefixes that do not fit there are skipped. Return False if another node should be tried.
+        They take at most half of its free blocks and of those that it still gains. They arrive as its newest blocks, so without
+        that margin its next requests would evict its own recent ones. Prefixes that do not fit there are skipped. This returns
+        only if another node should be tried.
         """
         channel = rpc.connect(info.control)
         refused = self._refused.setdefault(info.address, {})
@@ -210,8 +225,9 @@ class Migration:
                     size += num_gained
                     max_blocks += num_gained // 2
                     continue
+                self._wakeup.clear()
                 ends = await rank_ends(self._state.last_generation.store.allocator, is_done)
-                self.moving = bool(ends or refused)
+                self.moving = bool(ends or refused) or self._wakeup.is_set()
                 for end in ends:
                     if self.blocks >= max_blocks:
                         break
@@ -220,23 +236,23 @@ class Migration:
                     except OutOfBlocksError as error:
                         refused[end] = self.why = str(error)
                     if len(refused) >= max_refused:
-                        return False
+                        return
                 # Only prefixes for which the target node had no room are left. Give up on that node for now, but forget its
                 # rejections, so that a later attempt offers those prefixes again.
                 if not ends and refused:
                     _, self.why = refused.popitem()
                     refused.clear()
-                    return False
+                    return
                 if not ends:
-                    await asyncio.sleep(_POLL_SECONDS)
+                    await wait_for_event(self._wakeup, _POLL_SECONDS)
         except KvferryError as error:
             log.warning("cache migration to a successor failed: %s", logs.shown(successor=info.address, error=error))
             self.why = str(error)
-            return False
+            return
         finally:
             await channel.close()
         self.why = "the migration reached its limit of half of the successor's free blocks"
-        return True
+        self._full.add(info.address)
 
     async def _move_in_steps(
         self, end: BlockKey, max_blocks: int, channel: grpc.aio.Channel, target: NodeAddress, *, resends: bool = False
@@ -248,24 +264,29 @@ class Migration:
         await asyncio.sleep(0)  # Thousands of prefixes in a row may need no call.
         store = self._state.last_generation.store
         keys = store.ask(lambda pool, _: keys_up_to(pool, end))
+        unused_seconds = 0.0 if resends else store.ask(partial(_measure_unused, end))
         step = max(1, _STEP_BYTES // store.layout.block_bytes)
         num_done = 0 if resends else len(list(takewhile(self._delivered.__contains__, keys)))
         while num_done < len(keys):
             if self.blocks >= max_blocks:
                 return
             num_done = min(num_done + step, len(keys))
-            await self._move(keys[:num_done], channel, target)
+            await self._move(keys[:num_done], channel, target, unused_seconds)
             if keys[num_done - 1] not in self._delivered:
                 break
         self._finished.put(end)
 
-    async def _move(self, keys: Sequence[BlockKey], channel: grpc.aio.Channel, target: NodeAddress) -> None:
+    async def _move(
+        self, keys: Sequence[BlockKey], channel: grpc.aio.Channel, target: NodeAddress, unused_seconds: float
+    ) -> None:
         """Have the target pull those blocks of a prefix that it lacks."""
         keys = tuple(keys[: self._count_lendable(keys)])
         if not keys or self._gate.find_unnamed_tenant(keys[0]):  # An erase would miss such a copy.
             return
         namespace, stamp = self._gate.describe_chain(keys[0])
-        wanted = FetchBlocks(self._state.address, keys, spare_only=False, namespace=namespace, stamp=stamp)
+        wanted = FetchBlocks(
+            self._state.address, keys, spare_only=False, namespace=namespace, stamp=stamp, unused_seconds=unused_seconds
+        )
         try:
             num_copied = await _request_pull(channel, wanted, target)
         except PeerUnavailableError:
@@ -282,6 +303,12 @@ class Migration:
         """Return how many leading ``keys`` are in memory, or 0 if they may have been overwritten or deleted."""
         may_lend = self._gate.clear(keys) and self._gate.may_lend(keys[0])
         return self._state.last_generation.store.count_prefix(keys) if may_lend else 0
+
+
+def _measure_unused(end: BlockKey, pool: BlockPool, now: float) -> float:
+    """Return for how long the prefix with the last key ``end`` has been unused, or 0 if it is pinned or gone."""
+    block = pool.stored().get(end)
+    return 0.0 if block is None or block.pin else now - block.used_at
 
 
 async def _request_pull(channel: grpc.aio.Channel, wanted: FetchBlocks, target: NodeAddress) -> int:

@@ -13,6 +13,7 @@ import contextlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 
 from kvferry.common import logs
@@ -208,7 +209,7 @@ class Fetcher:
         keys, is_current = await self._admit(source, request.keys, request.stamp, request.namespace)
         if len(keys) < len(request.keys):
             return 0
-        if request.spare_only:
+        if request.spare_only or request.unused_seconds > 0:
             self._make_room(request)
         if request.copy_id:
             self.links.record(f"{request.copy_id:.64}/{len(keys)}", keys)
@@ -218,7 +219,7 @@ class Fetcher:
         return num_copied
 
     def _make_room(self, request: FetchBlocks) -> None:
-        """Evict idle blocks until the request fits.
+        """Evict the blocks that the request may replace, until it fits.
 
         The caller must allocate the blocks without awaiting first, or another task could take the room.
         """
@@ -226,7 +227,8 @@ class Fetcher:
         num_missing = len(request.keys) - store.count_prefix(request.keys)
         counts = store.counts()
         more = num_missing - (counts.free - counts.cached)
-        if more > 0 and not store.ask(lambda pool, now: idle.evict_idle(pool, more, request.keys, now)):
+        evict = idle.evict_idle if request.spare_only else partial(idle.evict_unused, seconds=request.unused_seconds)
+        if more > 0 and not store.ask(lambda pool, now: evict(pool, more, request.keys, now)):
             raise OutOfBlocksError(
                 f"{self.state.address} has no spare capacity",
                 why=f"{num_missing} blocks are needed, {counts.free - counts.cached} are empty, and too few others are idle",

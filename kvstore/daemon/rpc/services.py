@@ -88,14 +88,18 @@ class PoolServices:
             for work in (self._announcer.run(), self._node.holds.sweep(), *(self._cache.create_work() if self._cache else ())):
                 group.create_task(work)
 
-    async def flush(self, seconds: float, may_go_on: Callable[[str], bool] = lambda progress: True) -> None:
-        """End the worker's session, and let the disk and object tiers store the blocks that they lack. See ``flush_tiers``.
+    async def flush(
+        self, seconds: float, may_go_on: Callable[[str], bool] = lambda progress: True, *, is_last: bool = True
+    ) -> None:
+        """Let the disk and object tiers store the blocks that they lack. See ``flush_tiers``.
 
-        The background tasks of :meth:`run` do the writing, so they must still be running.
+        If the pool has such a tier and this ``is_last``, the worker's session ends first. The background tasks of :meth:`run` do
+        the writing, so they must still be running.
         """
         node = self._node
         if isinstance(node, CachePool) and (node.disk or node.objects):
-            self._stop_serving()
+            if is_last:
+                self._stop_serving()
             await flush_tiers(node.address, node.disk, node.objects, seconds, may_go_on)
 
     async def leave(self) -> None:

@@ -115,6 +115,15 @@ HTTP_SERVER = list_names(
     {TOKENIZER: "config_value gracefully_exit is_pause is_healthy", _OPTIONS: "tokenizer_worker_num"},
 )
 
+SHUTDOWN = list_names(
+    "to delay a shutdown",
+    {
+        TOKENIZER: "config_value gracefully_exit rid_to_state server_status",
+        _TOKENIZER_MODULE: "ServerStatus.UnHealthy",
+        "environ:envs.": "SGLANG_FORCE_SHUTDOWN",
+    },
+)
+
 RUNTIME = (
     *list_names(
         "to identify the model",

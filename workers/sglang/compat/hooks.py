@@ -224,7 +224,7 @@ def run_in_api_server(backend: str, start: Callable[[], None]) -> None:
 
 def run_in_any_api_server(start: Callable[[str], None]) -> None:
     """Call ``start`` with the name of the transfer backend in each process that serves HTTP."""
-    _observe_managers(lambda _: start(_get_backend()))
+    observe_managers(lambda _: start(_get_backend()))
 
 
 def observe_tokenizer_manager(backend: str, callback: Callable[[Any], None]) -> None:
@@ -234,7 +234,7 @@ def observe_tokenizer_manager(backend: str, callback: Callable[[Any], None]) -> 
         if _uses(backend):
             callback(manager)
 
-    _observe_managers(run)
+    observe_managers(run)
 
 
 def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> None:
@@ -252,7 +252,8 @@ def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> N
     _intercept_function(server_utils, "build_model_info_fields", extend)
 
 
-def _observe_managers(callback: Callable[[Any], None]) -> None:
+def observe_managers(callback: Callable[[Any], None]) -> None:
+    """Call ``callback`` with each new ``TokenizerManager``, whatever its transfer backend is."""
     from sglang.srt.managers.tokenizer_manager import TokenizerManager
 
     def initialize(original: Callable[..., None], manager: Any, /, *args: Any, **kwargs: Any) -> None:

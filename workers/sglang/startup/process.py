@@ -47,6 +47,10 @@ def start_prefetch_queue(_: FeatureSet) -> None:
     prefetch_queue.install()
 
 
+def start_moves_at_shutdown(_: FeatureSet) -> None:
+    hooks.observe_managers(_delay_shutdown)
+
+
 def start_weight_status(_: FeatureSet) -> None:
     hooks.add_model_info(BACKEND, _describe_weights)
 
@@ -54,6 +58,13 @@ def start_weight_status(_: FeatureSet) -> None:
 def start_audits(features: FeatureSet) -> None:
     """Let routers audit the KV that NIXL or Mooncake delivers."""
     hooks.observe_other_backends(BACKEND, partial(_audit_other_backend, features))
+
+
+def _delay_shutdown(manager: Any) -> None:
+    from kvferry.workers.sglang.compat.shutdown import delay_shutdown
+    from kvferry.workers.sglang.sidecar.managed import list_sidecars
+
+    delay_shutdown(manager, list_sidecars(manager.config_value("host"), manager.config_value("port")))
 
 
 def _describe_weights(serving: Any) -> dict[str, str]:

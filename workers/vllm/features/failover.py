@@ -200,7 +200,7 @@ _STOPPING = CORE_CALLS + declare_needs(
 
 MOVES_AT_SHUTDOWN = Feature(
     OptionalFeature.MOVES_AT_SHUTDOWN,
-    without="vLLM handles SIGTERM itself, and may exit before its requests have moved.",
+    without="vLLM handles SIGTERM itself, and may exit before its requests have moved and peers have its store.",
     requires=(OptionalFeature.API_SERVER,),
     parts=(
         Part(

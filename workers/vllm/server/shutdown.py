@@ -1,4 +1,4 @@
-"""Keeps vLLM up after SIGTERM, while routers need it and its engine is alive."""
+"""Keeps vLLM up after SIGTERM, while routers need it or its store is being handed over, and its engine is alive."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any
 from kvferry.common.supervisor import report_failure
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.departure import Departure
+from kvferry.workers.session.hand_over import hand_over_stores
 from kvferry.workers.shutdown_gate import POLL_SECONDS, ShutdownGate
 from kvferry.workers.vllm.compat.resume import abort_all
 from kvferry.workers.vllm.compat.shutdown import ends_requests_at_shutdown, guard_api_server, has_handoffs
@@ -58,4 +59,4 @@ async def _leave(gate: ShutdownGate, client: Any, departure: Departure) -> None:
     while not gate.is_leaving:  # noqa: ASYNC110
         await asyncio.sleep(POLL_SECONDS)
     log.info("stopping once routers' requests have moved or finished (%d here); signal again to stop now", departure.num_requests)
-    await departure.wait(partial(has_handoffs, client))
+    await hand_over_stores(gate.list_sidecars(), departure.wait(partial(has_handoffs, client)))

@@ -15,6 +15,7 @@ from kvferry.types import Role
 from kvferry.workers.session.embedded import locate_scratch
 from kvferry.workers.session.managed import ManagedSidecar, derive_token
 from kvferry.workers.session.managed_options import EngineFacts
+from kvferry.workers.shutdown_gate import find_gate
 from kvferry.workers.vllm.compat.runtime import gather_from_ranks, get_host_address
 from kvferry.workers.vllm.compat.server import find_api_server, find_published_api_server
 from kvferry.workers.vllm.compat.types import VllmConfig
@@ -62,6 +63,8 @@ def start_sidecar(
     socket_dir = settings.of_rank(topology.server_rank, topology.dp_index).socket_dir or Path()
     options = {**({"mtls_dir": settings.mtls_dir} if settings.mtls_dir else {}), **(settings.sidecar or {})}
     sidecar = ManagedSidecar(options, socket_dir, facts, is_owner=is_owner, is_temporary=is_temporary)
+    if is_owner and (gate := find_gate()) is not None:
+        gate.add_sidecar(socket_dir)
     return sidecar, settings, topology
 
 
