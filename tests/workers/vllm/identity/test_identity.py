@@ -9,9 +9,10 @@ from kvferry.common.protocol.digest import Field, find_mismatch, with_field
 from kvferry.errors import ConfigError
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
+from kvferry.workers.tensor_checksums import tensor_checksum
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
 from kvferry.workers.vllm.identity.inputs import RENAMED_PREFIX, MediaHasher
-from kvferry.workers.vllm.identity.watcher import WeightWatcher, tensor_checksum
+from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weights import (
     EngineWeights,
     Origin,
