@@ -1909,6 +1909,7 @@ class GetSavingsResponse(_message.Message):
     PREDICTIONS_FIELD_NUMBER: _builtins.int
     STORE_BYTES_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    RECENT_FIELD_NUMBER: _builtins.int
     num_prompt_tokens: _builtins.int
     store_bytes: _builtins.int
     """The memory of those stores, at the size factor 1."""
@@ -1932,6 +1933,8 @@ class GetSavingsResponse(_message.Message):
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the totals leave out, if anything."""
 
+    @_builtins.property
+    def recent(self) -> Global___RecentHits: ...
     def __init__(
         self,
         *,
@@ -1942,14 +1945,65 @@ class GetSavingsResponse(_message.Message):
         predictions: _abc.Iterable[Global___SizePrediction] | None = ...,
         store_bytes: _builtins.int = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        recent: Global___RecentHits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recent", b"recent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["notes", b"notes", "num_prompt_tokens", b"num_prompt_tokens", "predictions", b"predictions", "request_misses", b"request_misses", "saved", b"saved", "store_bytes", b"store_bytes", "store_misses", b"store_misses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["notes", b"notes", "num_prompt_tokens", b"num_prompt_tokens", "predictions", b"predictions", "recent", b"recent", "request_misses", b"request_misses", "saved", b"saved", "store_bytes", b"store_bytes", "store_misses", b"store_misses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetSavingsResponse: _TypeAlias = GetSavingsResponse  # noqa: Y015
+
+@_typing.final
+class RecentHits(_message.Message):
+    """How much the totals have grown in up to the last ten minutes. It is empty during a router's first minute."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SavedTokensEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SECONDS_FIELD_NUMBER: _builtins.int
+    NUM_PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
+    SAVED_TOKENS_FIELD_NUMBER: _builtins.int
+    seconds: _builtins.float
+    num_prompt_tokens: _builtins.int
+    @_builtins.property
+    def saved_tokens(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """By source, as in `GetSavingsResponse.saved`."""
+
+    def __init__(
+        self,
+        *,
+        seconds: _builtins.float = ...,
+        num_prompt_tokens: _builtins.int = ...,
+        saved_tokens: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_prompt_tokens", b"num_prompt_tokens", "saved_tokens", b"saved_tokens", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecentHits: _TypeAlias = RecentHits  # noqa: Y015
 
 @_typing.final
 class TokenShare(_message.Message):
@@ -1963,7 +2017,9 @@ class TokenShare(_message.Message):
     description: _builtins.str
     num_tokens: _builtins.int
     seconds: _builtins.float
-    """The estimated time to prefill these tokens. Absent until an instance of their model has been timed."""
+    """The time to prefill these tokens: measured for the misses of requests that the router could time, and otherwise
+    estimated. Absent until such a request or an instance of their model has been timed.
+    """
     def __init__(
         self,
         *,

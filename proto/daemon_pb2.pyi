@@ -3017,7 +3017,7 @@ class ReleaseResponse(_message.Message):
 Global___ReleaseResponse: _TypeAlias = ReleaseResponse  # noqa: Y015
 
 @_typing.final
-class HandOverRequest(_message.Message):
+class MigrateStoresRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -3029,10 +3029,10 @@ class HandOverRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandOverRequest: _TypeAlias = HandOverRequest  # noqa: Y015
+Global___MigrateStoresRequest: _TypeAlias = MigrateStoresRequest  # noqa: Y015
 
 @_typing.final
-class HandOverResponse(_message.Message):
+class MigrateStoresResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -3044,7 +3044,7 @@ class HandOverResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandOverResponse: _TypeAlias = HandOverResponse  # noqa: Y015
+Global___MigrateStoresResponse: _TypeAlias = MigrateStoresResponse  # noqa: Y015
 
 @_typing.final
 class AwaitEvictionsRequest(_message.Message):

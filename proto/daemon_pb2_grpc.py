@@ -914,10 +914,10 @@ class AttachmentServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesResponse.FromString,
                 _registered_method=True)
-        self.HandOver = channel.unary_unary(
-                '/kvferry.v1.AttachmentService/HandOver',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.HandOverRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.HandOverResponse.FromString,
+        self.MigrateStores = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/MigrateStores',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.MigrateStoresRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.MigrateStoresResponse.FromString,
                 _registered_method=True)
 
 
@@ -1061,7 +1061,7 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def HandOver(self, request, context):
+    def MigrateStores(self, request, context):
         """Copy the sidecar's stores to its peers and tiers, because the engine is about to stop. The sidecar goes on serving. The call
         returns once nothing is left to copy, and at most 20 seconds after the first call.
         """
@@ -1167,10 +1167,10 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesResponse.SerializeToString,
             ),
-            'HandOver': grpc.unary_unary_rpc_method_handler(
-                    servicer.HandOver,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.HandOverRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.HandOverResponse.SerializeToString,
+            'MigrateStores': grpc.unary_unary_rpc_method_handler(
+                    servicer.MigrateStores,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.MigrateStoresRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.MigrateStoresResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1698,7 +1698,7 @@ class AttachmentService(object):
             _registered_method=True)
 
     @staticmethod
-    def HandOver(request,
+    def MigrateStores(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1711,9 +1711,9 @@ class AttachmentService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/kvferry.v1.AttachmentService/HandOver',
-            kvferry_dot_proto_dot_daemon__pb2.HandOverRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.HandOverResponse.FromString,
+            '/kvferry.v1.AttachmentService/MigrateStores',
+            kvferry_dot_proto_dot_daemon__pb2.MigrateStoresRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.MigrateStoresResponse.FromString,
             options,
             channel_credentials,
             insecure,

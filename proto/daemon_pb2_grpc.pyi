@@ -312,7 +312,7 @@ class AttachmentServiceStub:
     """
     RemoveValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]
     """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
-    HandOver: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.HandOverRequest, _daemon_pb2.HandOverResponse]
+    MigrateStores: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.MigrateStoresRequest, _daemon_pb2.MigrateStoresResponse]
     """Copy the sidecar's stores to its peers and tiers, because the engine is about to stop. The sidecar goes on serving. The call
     returns once nothing is left to copy, and at most 20 seconds after the first call.
     """
@@ -366,7 +366,7 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """
     RemoveValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]  # type: ignore[assignment]
     """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
-    HandOver: _aio.UnaryUnaryMultiCallable[_daemon_pb2.HandOverRequest, _daemon_pb2.HandOverResponse]  # type: ignore[assignment]
+    MigrateStores: _aio.UnaryUnaryMultiCallable[_daemon_pb2.MigrateStoresRequest, _daemon_pb2.MigrateStoresResponse]  # type: ignore[assignment]
     """Copy the sidecar's stores to its peers and tiers, because the engine is about to stop. The sidecar goes on serving. The call
     returns once nothing is left to copy, and at most 20 seconds after the first call.
     """
@@ -533,11 +533,11 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
 
     @_abc_1.abstractmethod
-    def HandOver(
+    def MigrateStores(
         self,
-        request: _daemon_pb2.HandOverRequest,
+        request: _daemon_pb2.MigrateStoresRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.HandOverResponse, _abc.Awaitable[_daemon_pb2.HandOverResponse]]:
+    ) -> _typing.Union[_daemon_pb2.MigrateStoresResponse, _abc.Awaitable[_daemon_pb2.MigrateStoresResponse]]:
         """Copy the sidecar's stores to its peers and tiers, because the engine is about to stop. The sidecar goes on serving. The call
         returns once nothing is left to copy, and at most 20 seconds after the first call.
         """

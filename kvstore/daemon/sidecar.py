@@ -366,7 +366,7 @@ class Sidecar:
             (api.OPEN_RANK, lambda request, _: self._opener.open_rank(request)),
             (api.OPEN_POOL, lambda request, _: self._opener.open_pool(request)),
             (api.REMOVE_VALUES, self._ordering.remove_values),
-            (api.HAND_OVER, self._serve_hand_over),
+            (api.MIGRATE_STORES, self._serve_hand_over),
         ]
         if not pool_id.purpose.holds_kv:
             attachment = with_low_priority(attachment, self._is_moving_kv)

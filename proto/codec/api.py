@@ -120,7 +120,7 @@ COMMIT_VALUES = _define(_ATTACHMENT, "CommitValues", values.COMMIT_VALUES, tuple
 DELETE_VALUES = _define(_ATTACHMENT, "DeleteValues", values.DELETE_VALUES, DeletedValues)
 AWAIT_HOLDERS = _define(_ATTACHMENT, "AwaitHolders", order.AWAIT_HOLDERS, control.Empty)
 REMOVE_VALUES = _define(_ATTACHMENT, "RemoveValues", order.REMOVE_VALUES, RemovedValues)
-HAND_OVER = _define(_ATTACHMENT, "HandOver", control.Empty, control.Empty)
+MIGRATE_STORES = _define(_ATTACHMENT, "MigrateStores", control.Empty, control.Empty)
 
 GET_HANDOFF = _define(_CONNECTOR, "GetHandoff", RequestId, HandoffReport)
 DECLINE = _define(_CONNECTOR, "Decline", RequestId, control.Empty)

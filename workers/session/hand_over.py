@@ -31,7 +31,7 @@ async def _request(socket_dir: Path, deadline: float) -> None:
         return
     try:
         async with rpc.connect(f"unix:{resolve_socket_dir(socket_dir)}/control.sock") as channel:
-            await rpc.call(channel, api.HAND_OVER, Empty(), seconds, f"sidecar at {socket_dir}")
+            await rpc.call(channel, api.MIGRATE_STORES, Empty(), seconds, f"sidecar at {socket_dir}")
     except PeerUnavailableError as error:  # A sidecar that was drained has exited.
         log.info("there is no store to hand over: %s", error)
     except KvferryError as error:
