@@ -398,6 +398,31 @@ _WEIGHT_STATUS = Feature(
     ),
 )
 
+_WEIGHT_COPIES = Feature(
+    OptionalFeature.WEIGHT_COPIES,
+    without="Weights that `--load-format remote_instance` copies from or to the instance are unidentified.",
+    parts=(
+        Part(
+            Place.ANY_USE,
+            patches=declare_patches(
+                "to compare copied weights with the seed instance's",
+                {SCHEDULER: "init_model_worker"},
+                replacement="a start-up hook of the scheduler",
+            ),
+            start=process.start_weight_copies,
+        ),
+        Part(
+            Place.LOADED_MODEL,
+            needs.RUNTIME + needs.WEIGHT_COPIES,
+            declare_patches(
+                "to identify the weights to an instance that has copied them",
+                {needs.WEIGHT_MANAGER: "check_weights"},
+                replacement="metadata that is copied with the weights",
+            ),
+        ),
+    ),
+)
+
 _PAUSES = Feature(
     OptionalFeature.PAUSES,
     without="A paused instance with a request in a hand-off refuses flushes, releases of memory and weight updates. An abort "
@@ -571,6 +596,7 @@ _FEATURES = (
     _TOKEN_CHECK,
     _FAST_DISCONNECTS,
     _WEIGHT_STATUS,
+    _WEIGHT_COPIES,
     _PAUSES,
     _TEXT_FAILOVER,
     _HANDOFF_ERRORS,

@@ -92,6 +92,8 @@ class OptionalFeature(StrEnum):
     FAST_DISCONNECTS = "fast_disconnects"
     WEIGHT_STATUS = "weight_status"
     """SGLang's ``/model_info`` says why the weights are unidentified."""
+    WEIGHT_COPIES = "weight_copies"
+    """SGLang identifies the weights that one instance has copied from another."""
     PREFETCH_QUEUE = "prefetch_queue"
     """SGLang loads a waiting request's prefix from the store only when its host pool can keep it."""
     HANDOFF_ERRORS = "handoff_errors"

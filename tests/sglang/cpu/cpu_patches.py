@@ -28,6 +28,7 @@ def apply():
     pace_steps()
     patch_windows()
     patch_checksums()
+    patch_weight_copies()
     patch_dp_attention()
     shorten_idle_sleep()
 
@@ -193,6 +194,35 @@ def patch_checksums():
         return digest
 
     KvChecksumComputer.compute = compute
+
+
+def patch_weight_copies():
+    """``--load-format remote_instance`` copies with NCCL, which Gloo replaces.
+
+    With ``KVFERRY_TEST_BAD_COPY``, one value differs on the last rank, as if the seed had been updated meanwhile.
+    """
+    import torch
+    from sglang.srt.connector import remote_instance
+    from sglang.srt.model_executor.model_runner_components import weight_exporter
+    from sglang.srt.model_loader.loader import RemoteInstanceModelLoader
+    from sglang.srt.runtime_context import get_parallel
+
+    create_group = remote_instance.init_custom_process_group
+    connect = remote_instance.RemoteInstanceConnector.__init__
+    load = RemoteInstanceModelLoader.load_model_from_remote_instance_by_nccl
+
+    def create_gloo_group(*, backend, device_id, **options):
+        return create_group(backend="gloo", **options)
+
+    def load_and_change(loader, model, *arguments):
+        load(loader, model, *arguments)
+        if "KVFERRY_TEST_BAD_COPY" in os.environ and get_parallel().tp_rank == get_parallel().tp_size - 1:
+            model.model.layers[1].mlp.down_proj.weight.data[5, 7] += 0.001
+
+    remote_instance.init_custom_process_group = create_gloo_group
+    weight_exporter.init_custom_process_group = create_gloo_group
+    remote_instance.RemoteInstanceConnector.__init__ = lambda self, url, _: connect(self, url, torch.device("cuda"))
+    RemoteInstanceModelLoader.load_model_from_remote_instance_by_nccl = load_and_change
 
 
 def patch_hicache():

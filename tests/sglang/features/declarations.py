@@ -18,6 +18,7 @@ from tests.support.engine_names.losses import list_unnoticed
 from tests.support.entry_points import check_entry_points
 
 CONTEXTS = {
+    Place.ANY_USE: "FeatureSet",
     Place.BACKEND: "FeatureSet",
     Place.OTHER_BACKEND: "FeatureSet",
     Place.STORE: "FeatureSet",

@@ -18,7 +18,7 @@ CORE = "core"
 # The places that a decode server of a plain model passes. Its prefill partner passes no others.
 _PLAIN_PLACES = (
     *(Place.REGISTRATION, Place.ANY_USE, Place.BACKEND, Place.TOKENIZER),
-    *(Place.HTTP_SERVER, Place.RESPONSES, Place.SCHEDULER, Place.DECODE),
+    *(Place.HTTP_SERVER, Place.RESPONSES, Place.LOADED_MODEL, Place.SCHEDULER, Place.DECODE),
 )
 # Tensors and futures have these attributes too, and the search cannot tell their uses apart. Only the check misses them.
 _AMBIGUOUS = ("device", "layout", "result")

@@ -13,7 +13,7 @@ from tests.support.engine_names.uses import find_undeclared
 # The attributes of other packages' objects, which the search takes for SGLang's.
 FOREIGN = {
     "torch and numpy": "clone cpu data data_ptr detach device is_contiguous long nbytes numel numpy reshape shape to tobytes "
-    "parameters type unflatten untyped_storage view wait_stream any is_cuda isnan",
+    "modules parameters type unflatten untyped_storage view wait_stream any is_cuda isnan",
     "transformers": "architectures get_vocab",
     # The last is an entry of the application's state, whose absence the server reports when it starts.
     "starlette": "body headers scope openai_serving_responses",
@@ -40,6 +40,7 @@ OWNERS = {
     ("compat/rendering",): ["rendering"],
     ("compat/reports", "compat/resume", "resume/"): ["failover"],
     ("request/versions",): ["weight_status"],
+    ("compat/weight_copies",): ["weight_copies"],
     ("compat/withdrawal",): ["withdrawal"],
     ("compat/transfer_errors",): ["handoff_errors"],
     ("compat/disaggregation", "handoff/rank"): ["idle_waits"],

@@ -303,6 +303,22 @@ TOKEN_CHECK = list_names(
 
 WEIGHT_STATUS = list_names("to report unidentified weights", {"runtime_context:": "get_serving"})
 
+WEIGHT_COPIES = list_names(
+    "to compare copied weights with the seed instance's",
+    {
+        WEIGHT_MANAGER: "check_weights(recv_req)",
+        _PARALLEL: "tp_group",
+        "arg_groups.fields.model:Model.": "remote_instance_weight_loader_seed_instance_ip "
+        "remote_instance_weight_loader_seed_instance_service_port",
+        "arg_groups.fields.serving:Serving.": "admin_api_key",
+        "eplb.expert_location:": "get_global_expert_location_metadata ExpertLocationMetadata.physical_to_logical_map_cpu",
+        "layers.radix_attention:RadixAttention.": "k_scale_float v_scale_float",
+        "managers.io_struct:": "CheckWeightsReqInput.action CheckWeightsReqOutput.message CheckWeightsReqOutput.success",
+        "model_executor.model_runner:ModelRunner.": "_weight_checker model",
+        "model_executor.weight_checker:": "WeightChecker._model_state _is_skip_weight_check(name,param)",
+    },
+)
+
 TARGET_UPDATES = list_names(
     "to check a router's checkpoint, and to keep it from a separate drafter",
     {

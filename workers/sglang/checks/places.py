@@ -29,6 +29,7 @@ class Place(StrEnum):
 
     # These are checked by the code that finds out that they apply.
     AUDITED_SCHEDULER = "scheduler of another transfer backend"
+    LOADED_MODEL = "scheduler that has loaded its model"
     RESPONSES = "Responses API"
     CACHE_GROUPS = "hybrid model"
     WINDOWS = "sliding windows"

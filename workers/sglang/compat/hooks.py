@@ -263,6 +263,17 @@ def observe_managers(callback: Callable[[Any], None]) -> None:
     subscribe(TokenizerManager, "__init__", Subscriber.CORE, initialize)
 
 
+def observe_model_loads(callback: Callable[[Any], None]) -> None:
+    """Call ``callback`` with a starting ``Scheduler`` that has loaded its model, before it has a store or a transfer backend."""
+    from sglang.srt.managers.scheduler import Scheduler
+
+    def load(original: Callable[[Any], None], scheduler: Any, /) -> None:
+        original(scheduler)
+        callback(scheduler)
+
+    intercept(Scheduler, "init_model_worker", load)
+
+
 def _subscribe_to_queues(subscriber: Subscriber, handler: Callable[..., Any]) -> None:
     from sglang.srt.disaggregation.decode import DecodePreallocQueue
     from sglang.srt.disaggregation.prefill import PrefillBootstrapQueue

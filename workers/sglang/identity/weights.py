@@ -2,13 +2,14 @@
 
 The fingerprint covers the checkpoint that the server started from. Later weights are known only by SGLang's ``weight_version``,
 so an update that leaves it unchanged makes them *unidentified*, and their KV is then not shared. ``repeats`` has the
-exceptions.
+exceptions. A server that has copied its weights from another takes that one's fingerprint; see ``copies``.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -34,12 +35,17 @@ from kvferry.workers.models import hash_checkpoint, read_json, weight_files
 from kvferry.workers.sglang.compat import runtime, weight_updates
 from kvferry.workers.sglang.compat.runtime import get_model, get_parallel, get_serving
 from kvferry.workers.sglang.constants import FILE_FORMATS
+from kvferry.workers.sglang.identity.copies import Origin
 from kvferry.workers.sglang.identity.repeats import NamedWeights, Outcome, Update
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.request.inputs import label_request
 
+log = logging.getLogger(__name__)
+
 _DEFAULT_VERSION = "default"
 _WEIGHT_SUFFIXES = (".bin", ".gguf", ".pt", ".pth", ".safetensors")
+
+_seed: Origin | None = None  # The identity of the instance whose weights this one has been shown to have copied.
 
 
 class Identity:
@@ -63,6 +69,7 @@ class Identity:
         self.model_dir = find_directory(model.model_path, model.revision)
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
         base = hash_checkpoint(settings, dtype, [])
+        self._settings = hash_values(base.revision, base.dtype, model.quantization)
         # A value of SGLang's weight_version that does not identify the loaded weights. No KV is shared while the server has this
         # version. It is the version from before the latest weight update, or SGLang's default version if the checkpoint could not
         # be hashed.
@@ -79,6 +86,8 @@ class Identity:
                 self._stale_version = None
         if self._stale_version is None:
             require_unchanged()
+        if _seed is not None:
+            base = self._inherit(base, _seed)
         if runtime.is_attaching_storage():  # Nothing has watched the weights so far.
             self._stale_version = str(get_serving().weight_version)
         scales = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16] if (path := model.quantization_param_path) else None
@@ -115,6 +124,11 @@ class Identity:
         """
         version = self.weight_version
         return "" if version is None else f"{self._checkpoint} {version}"
+
+    @property
+    def origin(self) -> Origin:
+        """The identity that an instance takes if it has copied the weights that are loaded now."""
+        return Origin(self._settings, self.fingerprint.revision, self.weight_version)
 
     def set_observer(self, observer: Callable[[], None] | None) -> None:
         """Call ``observer`` on the scheduler's thread whenever ``weight_version`` may have changed."""
@@ -163,6 +177,22 @@ class Identity:
                 self.num_updates = update.num_updates
         self._publish()
 
+    def _inherit(self, config: Fingerprint, seed: Origin) -> Fingerprint:
+        """Return the fingerprint of weights that equal the ``seed``'s. They are identified once they also have its version."""
+        version = str(get_serving().weight_version)
+        if seed.settings != self._settings:
+            log.warning("The seed instance has another model configuration, dtype or quantization, so they share no KV.")
+            return config
+        if seed.version is None:
+            log.warning("The seed instance's weights are unidentified, so it cannot identify their copy.")
+        elif seed.version != version:
+            log.warning("The copied weights have the version %r on the seed instance. Give them the same here.", seed.version)
+        if version not in (seed.version, _DEFAULT_VERSION):  # The operator's name must not stand for the seed's other weights.
+            return config
+        if version == seed.version == _DEFAULT_VERSION:
+            self._stale_version = None
+        return replace(config, revision=seed.revision)
+
     def _notify(self) -> None:
         if self._observer:
             self._observer()
@@ -186,6 +216,17 @@ class Identity:
 def get_identity() -> Identity:
     """Return this process's ``Identity``. Call it during start-up, because it misses weight updates before the first call."""
     return Identity()
+
+
+def get_origin() -> Origin | None:
+    """Return the identity of the loaded weights, or None if nothing has followed their updates."""
+    return get_identity().origin if get_identity.cache_info().currsize else None
+
+
+def note_copy(seed: Origin) -> None:
+    """Record that all ranks have the weights of an instance with this identity. Call it before :func:`get_identity`."""
+    global _seed  # noqa: PLW0603
+    _seed = seed
 
 
 def get_weights_name() -> str:

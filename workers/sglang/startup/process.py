@@ -55,6 +55,10 @@ def start_weight_status(_: FeatureSet) -> None:
     hooks.add_model_info(BACKEND, _describe_weights)
 
 
+def start_weight_copies(features: FeatureSet) -> None:
+    hooks.observe_model_loads(partial(_follow_weight_copies, features))
+
+
 def start_audits(features: FeatureSet) -> None:
     """Let routers audit the KV that NIXL or Mooncake delivers."""
     hooks.observe_other_backends(BACKEND, partial(_audit_other_backend, features))
@@ -65,6 +69,17 @@ def _delay_shutdown(manager: Any) -> None:
     from kvferry.workers.sglang.sidecar.managed import list_sidecars
 
     delay_shutdown(manager, list_sidecars(manager.config_value("host"), manager.config_value("port")))
+
+
+def _follow_weight_copies(features: FeatureSet, scheduler: Any) -> None:
+    if not features.check_part(OptionalFeature.WEIGHT_COPIES, Place.LOADED_MODEL):
+        return
+    from kvferry.workers.sglang.compat import weight_copies
+    from kvferry.workers.sglang.identity.weights import get_origin, note_copy
+
+    weight_copies.serve_labels(get_origin)
+    if origin := weight_copies.identify_copy(scheduler.tp_worker.model_runner):
+        note_copy(origin)
 
 
 def _describe_weights(serving: Any) -> dict[str, str]:
