@@ -37,6 +37,9 @@ class Request(Protocol):
     async def prepare(self) -> Demand:
         """Describe the request to the policy. Called before each attempt."""
 
+    def refresh_ranks(self, demand: Demand) -> Demand:
+        """Return the demand with the instances that now lack its named rank. Some may have joined since :meth:`prepare`."""
+
     def start(self, pair: Pair) -> Attempt: ...
 
     def find_failover_obstacle(self) -> str | None:

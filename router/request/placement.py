@@ -80,7 +80,7 @@ class Placer:
         elif position.recalled_to:
             pair = position.recalled_to
         elif position.move and position.move.target and position.demand:
-            demand = position.move.feedback.describe_rest(position.demand)
+            demand = position.move.feedback.describe_rest(request.refresh_ranks(position.demand))
             flight = self._place_move(demand, position.move, self._failures.find_avoided().excluded)
             position.note_scheduled(Feedback(flight, self._now))
             pair = flight.pair
@@ -102,14 +102,16 @@ class Placer:
         position.note_demand(demand)
         self._suspicion.check_record()  # It may have changed while the request was queued.
 
-        pair, flight = await self._place_attempt(demand, timeout.find_expiry)
+        pair, flight = await self._place_attempt(request, demand, timeout.find_expiry)
         position.note_scheduled(Feedback(flight, self._now, on_prefilled=self._gate.wake))
         if flight is not None:
             self._timeline.note_choice(self._registry, flight)
             self._failures.check_weights(pair.decode)
         return pair
 
-    async def _place_attempt(self, demand: Demand, expires_at: Callable[[], float]) -> tuple[Pair, Flight | None]:
+    async def _place_attempt(
+        self, request: Request, demand: Demand, expires_at: Callable[[], float]
+    ) -> tuple[Pair, Flight | None]:
         """Choose the prefill and decode instances for a request's next attempt.
 
         Return them with the scheduler's record of the attempt, which is None if the scheduler did not choose them.
@@ -124,6 +126,7 @@ class Placer:
         failures = self._failures
         suspicion = self._suspicion
         while True:
+            demand = request.refresh_ranks(demand)
             avoided = failures.find_avoided(demand)
             if suspicion.is_confined:
                 taken = await suspicion.confine(demand, avoided, expires_at())
@@ -132,7 +135,8 @@ class Placer:
             try:
                 flight = await self._acquire(demand, avoided, expires_at() + _TIMER_SLACK_SECONDS)
             except NoWorkersError:
-                if pair := failures.take_drained_pair():
+                pair = failures.take_drained_pair()
+                if pair and demand.without_rank.isdisjoint(pair.key):
                     return pair, None
                 if failures.forgive_resets(suspicion.list_resets()):
                     continue

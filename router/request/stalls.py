@@ -82,7 +82,8 @@ class StallHandler:
             return steps.Failed(part, error) if self._is_stream_lost() else None
         if streaming_from and not self._may_fail_over(part):
             return None
-        if not self._failures.has_alternative(position.demand, name, streaming_from):
+        demand = self._request.refresh_ranks(position.demand)
+        if not self._failures.has_alternative(demand, name, streaming_from):
             return None
 
         self._has_left_hung |= is_hung

@@ -127,6 +127,8 @@ def find_usable(registry: Registry, demand: Demand, failures: Failures, now: flo
 
 def has_alternative(registry: Registry, demand: Demand, excluded: Collection[Target]) -> bool:
     """Return whether ready instances that are neither paused nor ``excluded`` can serve a request."""
+    if demand.without_rank:
+        excluded = {*excluded, *demand.without_rank}
 
     def has_usable(records: Iterable[Record]) -> bool:
         return any(each.is_ready and not each.is_paused and each.instance.name not in excluded for each in records)

@@ -203,6 +203,7 @@ class ProxyAttempt(ABC, Generic[M]):
             headers=call.headers,
             num_samples=request.num_samples,
             follows_duties=call.audit is None and self._run.position.is_splittable and not self._run.suspicion.is_suspect,
+            find_without_rank=request.find_without_rank,
         )
         self._mover.add(self._movable)
 

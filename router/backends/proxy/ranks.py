@@ -11,7 +11,7 @@ from kvferry.errors import Where
 from kvferry.router.backends.proxy.marks import Mark
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.fleet.blame import RolloutError
-from kvferry.router.fleet.instances import SGLANG
+from kvferry.router.fleet.instances import SGLANG, Instance
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Flight
 from kvferry.router.scheduling.ranks import RankHistory
 
@@ -25,22 +25,33 @@ _NO_SUCH_RANK = re.compile(
 _REFUSAL_SECONDS = 60.0
 
 
-def find_without_rank(monitors: Sequence[ProxyMonitor], named: Sequence[object], *, needs_handoff: bool) -> frozenset[str]:
-    """Return the instances that lack the rank which a client has named for the prefill and for the decode side.
+class RankSearch:
+    """Finds the instances that lack the ranks which one request names."""
 
-    The result is empty if no others could serve the request, so that the client learns that its rank is invalid.
-    """
-    having = [each for each in monitors if not _lacks_rank(each, named[each.instance.role.decodes])]
-    usable = [each.instance for each in having]
-    if needs_handoff:  # In an SGLang pair, the rank applies only to an instance that has several.
+    def __init__(self) -> None:
+        self._was_found = False
+
+    def find_lacking(self, monitors: Sequence[ProxyMonitor], named: Sequence[object], *, needs_handoff: bool) -> frozenset[str]:
+        """Return the instances that lack the rank which a client has named for the prefill and for the decode side.
+
+        The result is empty if no others could ever serve the request, so that the client learns that its rank is invalid.
+        """
+        usable = _list_usable(monitors, named, needs_handoff=needs_handoff)
+        has_prefill = any(each.role.prefills for each in usable)
+        has_decode = any(each.role.decodes for each in usable)
+        self._was_found |= has_decode and (has_prefill or not needs_handoff)
+        if not self._was_found:
+            return frozenset()
+        return frozenset(each.instance.name for each in monitors).difference(each.name for each in usable)
+
+
+def _list_usable(monitors: Sequence[ProxyMonitor], named: Sequence[object], *, needs_handoff: bool) -> list[Instance]:
+    usable = [each.instance for each in monitors if not _lacks_rank(each, named[each.instance.role.decodes])]
+    if usable and needs_handoff:  # In an SGLang pair, the rank applies only to an instance that has several.
         roles_with_rank = {each.role for each in usable}
         single = [each.instance for each in monitors if each.num_ranks == 1 and not each.instance.serves_alone]
         usable += [each for each in single if each.role not in roles_with_rank]
-    has_prefill = any(each.role.prefills for each in usable)
-    has_decode = any(each.role.decodes for each in usable)
-    if not having or not has_decode or (needs_handoff and not has_prefill):
-        return frozenset()
-    return frozenset(each.instance.name for each in monitors).difference(each.name for each in usable)
+    return usable
 
 
 def _lacks_rank(monitor: ProxyMonitor, rank: Any) -> bool:

@@ -25,7 +25,7 @@ from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.prefixes.homes import Conversation
 from kvferry.router.backends.proxy.prefixes.prompt_fields import ignores_billing_header
 from kvferry.router.backends.proxy.prefixes.routing_keys import derive_keys
-from kvferry.router.backends.proxy.ranks import RANK_HEADER, find_without_rank
+from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankSearch
 from kvferry.router.backends.proxy.recording import Recording
 from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.recording import TrailRecording
@@ -149,6 +149,7 @@ class ProxyRequest(ABC, Generic[B]):
         self._has_overflowed = False
         self._demand: Demand | None = None
         self._media = MediaSearch()
+        self._rank_search = RankSearch()
         self.run.permit.priority = self._read_priority()
         if call.method == "POST" and only is None:
             self.run.suspicion.subject = ProxySubject(self)
@@ -171,10 +172,18 @@ class ProxyRequest(ABC, Generic[B]):
         if self._media.is_restricted:
             lacking = self._media.find_lacking(self._backend.history, self._list_ready(side=0), self._list_ready(side=1))
             demand = replace(demand, too_short=demand.too_short | lacking)
-        if any(named := self._get_named_ranks()):
-            without_rank = find_without_rank(self._list_monitors(), named, needs_handoff=demand.needs_handoff)
-            demand = replace(demand, without_rank=without_rank)
-        return demand
+        return self.refresh_ranks(demand)
+
+    def refresh_ranks(self, demand: Demand) -> Demand:
+        without_rank = self.find_without_rank()
+        return demand if without_rank == demand.without_rank else replace(demand, without_rank=without_rank)
+
+    def find_without_rank(self) -> frozenset[str]:
+        """Return the instances that now lack a data-parallel rank which the client has named."""
+        named = self._get_named_ranks()
+        if self._demand is None or not any(named):
+            return frozenset()
+        return self._rank_search.find_lacking(self._list_monitors(), named, needs_handoff=self._demand.needs_handoff)
 
     def _get_named_ranks(self) -> tuple[object, object]:
         """Return the data-parallel ranks that the client has named for the prefill and the decode instance, unchecked."""

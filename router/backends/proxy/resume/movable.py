@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -38,6 +38,7 @@ class Movable(msgspec.Struct, eq=False):
         is_asking: Whether a move is being prepared or has started.
         must_stay: Whether a move could lose the request. It is None until one is due, because finding out takes time.
         follows_duties: Whether it may also move while its instance stays.
+        find_without_rank: Returns the instances that now lack the data-parallel rank which its client has named.
     """
 
     name: str
@@ -52,6 +53,7 @@ class Movable(msgspec.Struct, eq=False):
     is_asking: bool = False
     must_stay: bool | None = None
     follows_duties: bool = False
+    find_without_rank: Callable[[], frozenset[str]] = frozenset
 
     @property
     def is_stream(self) -> bool:

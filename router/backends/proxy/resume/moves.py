@@ -190,10 +190,11 @@ class Mover:
         now = self._clock.now()
         waited = now - self._attempts[attempt]
         min_tries = sum(attempt.tried.values()) // _TRIES_PER_BACKOFF
+        unusable = attempt.find_without_rank().union(self._leaving)
         ranks: dict[str, tuple[bool, int, bool, bool, int]] = {}
         for record in self._registry.find_decodes(attempt.model, origin.instance.kv_format.engine):
             instance = record.instance
-            if not record.is_ready or record.is_paused or record.cooldown_until > now or instance.name in self._leaving:
+            if not record.is_ready or record.is_paused or record.cooldown_until > now or instance.name in unusable:
                 continue
             if cannot_continue(origin.instance, instance) or self._monitors[instance.name].free_tokens <= num_tokens:
                 continue

@@ -164,10 +164,13 @@ class Rebalancer:
         now = self._clock.now()
         suspended = self._registry.ledger.find_suspended(attempt.model, now)
         num_needed = attempt.count_room()
+        without_rank = attempt.find_without_rank()
         allowed = []
         for target in moves.targets:
             name = target.instance.name
-            if not self._can_receive(moves.source, target, now) or attempt.model not in target.instance.models:
+            if name in without_rank or attempt.model not in target.instance.models:
+                continue
+            if not self._can_receive(moves.source, target, now):
                 continue
             if name not in suspended and (attempt.name, name) not in suspended and self._monitors[name].free_tokens > num_needed:
                 allowed.append(target)

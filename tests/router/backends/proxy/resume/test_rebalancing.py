@@ -28,6 +28,7 @@ class PooledEngine(CountingEngine):
 
     params = KEPT
     step_seconds = 0.08
+    num_ranks = 1
     num_checks = 0
     num_offers = 0
     num_resumes = 0
@@ -39,6 +40,11 @@ class PooledEngine(CountingEngine):
             num_steps = 100 * self.num_checks
             steps = StepTotals(num_steps, num_steps * self.step_seconds, num_sequences=num_steps)
             return web.Response(body=EngineReport(1, {1: steps}).encode(), headers={FEATURES_HEADER: self.features})
+        if request.path == "/metrics" and self.num_ranks > 1:
+            response = await super().handle(request)
+            for rank in range(self.num_ranks):
+                response.text += f'vllm:num_requests_running{{engine="{rank}",model_name="m"}} 0.0\n'
+            return response
         self.num_resumes += action == Action.RESUME
         if action != Action.PREFILL:
             return await super().handle(request)
@@ -53,7 +59,7 @@ def _without_sidecars(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def stream_on_slow_instance(*verdicts, prepare=lambda _: None):
+async def stream_on_slow_instance(*verdicts, prepare=lambda _: None, rank=None):
     """Start a stream on the only unpaused instance, which is the slower one. The answer must be whole in the end."""
     queue = asyncio.Queue()
     for verdict in verdicts:
@@ -62,6 +68,10 @@ async def stream_on_slow_instance(*verdicts, prepare=lambda _: None):
         target, source = pool.servers
         [router] = pool.routers
         await pool.wait_for_duties("-d")
+        if rank is not None:
+            source.num_ranks = rank + 1
+            await eventually(lambda: pool.get_record(source).num_ranks > rank, "the ranks are known")
+            router.http.headers["x-data-parallel-rank"] = str(rank)
         asking = asyncio.create_task(router.ask(stream=True, max_tokens=None))
         await eventually(lambda: source.num_tokens > 3, "the stream has started")
         cluster = router.cluster.router.cluster
@@ -148,6 +158,14 @@ async def test_stream_is_not_paused_for_a_move_that_could_harm_it(obstacle, monk
     async with stream_on_slow_instance("accept", prepare=lambda scene: OBSTACLES[obstacle](scene, monkeypatch)) as scene:
         await pass_health_checks(scene.source)
         assert (scene.source.num_offers, scene.target.num_resumes) == (0, 0)
+
+
+async def test_stream_moves_only_to_an_instance_that_has_its_named_rank():
+    async with stream_on_slow_instance("accept", rank=1) as scene:
+        await pass_health_checks(scene.source, 10)
+        assert (scene.source.num_offers, scene.target.num_resumes) == (0, 0)
+        scene.target.num_ranks = 2
+        await wait_for_outcome(scene, "moved")
 
 
 def test_trail_reads_the_resolved_limit_and_not_a_text_that_looks_like_one():
