@@ -8,7 +8,8 @@ import time
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from kvferry.common.protocol.trails import FEATURES_HEADER
+from kvferry.common.protocol.hit_counts import TOTALS_PATH
+from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
 from kvferry.config import Engine
 from tests.fakes.cluster import eventually, serving
 
@@ -26,10 +27,13 @@ class FakeSglang:
         self.cause = "link down"
         self.info = {}  # Overrides what all GET routes return.
         self.unready_features = None  # With these, /ready returns 503.
+        self.totals = None  # What the plug-in has counted, if there is one.
 
     async def handle(self, request):
         if request.path == "/ready" and self.unready_features is not None:
             return web.Response(status=503, headers={FEATURES_HEADER: self.unready_features})
+        if request.path in ("/ready", TOTALS_PATH) and self.totals is not None:
+            return web.json_response(self.totals, headers={FEATURES_HEADER: Feature.TOTALS})
         if request.path == "/metrics":
             counts = (("device", 30), ("host", 10), ("storage", 16))
             cached = "".join(

@@ -527,14 +527,15 @@ _TOKENIZE_TIME = Feature(
 
 _HIT_COUNTS = Feature(
     OptionalFeature.HIT_COUNTS,
-    without="Except on `/generate`, cache misses get a cause only with `--enable-cache-report`.",
+    without="Except on `/generate`, cache misses get a cause only with `--enable-cache-report`. The savings need "
+    "`--enable-metrics`.",
     parts=(
         Part(
             Place.HTTP_SERVER,
             patches=declare_patches(
                 "to read a prompt's cached tokens",
-                {TOKENIZER: "generate_request"},
-                replacement="a response header with that count",
+                {TOKENIZER: "generate_request _wait_one_response"},
+                replacement="a response header with that count, and totals that need no flag",
             ),
             start=server.start_hit_counts,
         ),

@@ -90,6 +90,8 @@ class Feature(StrEnum):
     """The engine's Responses API neither stores responses nor calls tools itself."""
     RENDER = "render"
     """The engine serves :mod:`kvferry.common.protocol.rendering`."""
+    TOTALS = "totals"
+    """The engine serves ``TOTALS_PATH`` of :mod:`kvferry.common.protocol.hit_counts`."""
     SILENT = "silent"
     """The router filters out events that carry only a trail record, so the client never sees them."""
     MOVE = "move"

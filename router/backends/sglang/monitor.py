@@ -16,9 +16,11 @@ from functools import partial
 from typing import Any, Self
 from urllib.parse import urlsplit
 
+import msgspec
 from pydantic_core import from_json
 
 from kvferry.clock import Clock
+from kvferry.common.protocol.hit_counts import TOTALS_PATH, HitTotals
 from kvferry.common.protocol.trails import Feature
 from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedError, PeerUnavailableError, Where, WrongRoleError
 from kvferry.router.backends.proxy.client import Client
@@ -55,7 +57,6 @@ _SHARED_SETTINGS = ("page_size", "disaggregation_transfer_backend")
 _NOT_PAUSED = (Feature.LEAVING, Feature.UNHEALTHY)
 _PROMPT_TOKENS = re.compile(rb"\nsglang:prompt_tokens_total\{.*\} (\d[\d.e+]*)")
 _CACHED_TOKENS = re.compile(rb'\nsglang:cached_tokens_total\{.*\bcache_source="(\w+)".*\} (\d[\d.e+]*)')
-_TIMED = ("busy_us", "uncached_tokens")
 # How kvferry's transfer backend refuses a hand-off.
 _OTHER_WEIGHTS = "weights of the instances differ"
 _OTHER_ADAPTER = "different LoRA adapters"
@@ -102,6 +103,7 @@ class Monitor(ProxyMonitor):
         self._max_request_tokens = math.inf
         self._load_timestamp = 0.0
         self._num_prefilled = 0
+        self._has_worked = False
         self._steps = StepReports()
         self._max_batch_adapters = math.inf
         self._alive_at = clock.now()
@@ -207,7 +209,9 @@ class Monitor(ProxyMonitor):
                 self._follow_cache()
                 self._checked_at = started
                 if self.cache.wants_totals and self.instance.role.prefills:  # A decode instance repeats the prefill's counts.
-                    await self._read_totals(loads)
+                    await self._read_totals()
+                # The plug-in's totals are cheap to read, so they follow the traffic, up to the check after its end.
+                self.cache.wants_totals |= self._has_worked and not self._has_metrics
         except TimeoutError:
             raise HungError("the health check timed out", where=self._where) from None
         except (ValueError, LookupError, TypeError, ZeroDivisionError) as error:
@@ -262,6 +266,7 @@ class Monitor(ProxyMonitor):
         self.speed_settings = read_speed_settings(info)
         self.has_rust_frontend = info.get("frontend") == "rust"
         self._has_metrics = bool(info.get("enable_metrics"))
+        self.cache.wants_totals = True
         self.reports_hits = bool(info.get("enable_cache_report"))
         self.has_states = bool(info.get("uses_mamba_radix_cache"))
         self.has_prefix_cache = not info.get("disable_radix_cache")
@@ -350,28 +355,28 @@ class Monitor(ProxyMonitor):
             max_adapters=self._max_batch_adapters,
         )
         self._num_prefilled = num_prefilled
+        self._has_worked = report.has_worked
         self._report_batch(report)
 
-    async def _read_totals(self, loads: list[dict[str, Any]]) -> None:
+    async def _read_totals(self) -> None:
         cache = self.cache
-        cached = Counter[bytes]()
         cache.wants_totals = False
-        if not self._has_metrics:
+        if not self._has_metrics and Feature.TOTALS not in self.features:
             cache.totals = None
-            cache.lacks_totals = "Start SGLang with --enable-metrics."
+            cache.lacks_totals = "Start SGLang with --enable-metrics, or with kvferry's feature hit_counts."
             return
-        status, metrics = await self.client.fetch("/metrics")
+        # The two count at different moments, so all routers must read the same one. Earlier releases know only the metrics.
+        if self._has_metrics:
+            status, body = await self.client.fetch("/metrics")
+        else:
+            status, body = await self.client.fetch(TOTALS_PATH, self.client.key.get_headers())
         if status != 200:
             return
-        for source, count in _CACHED_TOKENS.findall(metrics):
-            cached[source] += int(float(count))
-        num_tokens = int(sum(map(float, _PROMPT_TOKENS.findall(metrics))))
-        microseconds, num_timed = (sum(each.get(f"total_prefill_{name}", 0) for each in loads) for name in _TIMED)
-        num_stored = cached[b"storage"]
+        hits = _parse_metrics(body) if self._has_metrics else msgspec.json.decode(body, type=HitTotals)
         cache.lacks_totals = ""
-        saved = {"engine": cached.total() - num_stored}  # This includes HiCache's own host memory.
-        token_seconds = microseconds / 1e6 / max(num_timed, 1)
-        cache.totals = PromptTotals(self.client.name, num_tokens, saved, token_seconds, num_stored, self._clock.now())
+        saved = {"engine": hits.num_cached - hits.num_stored}  # This includes HiCache's own host memory.
+        token_seconds = self._steps.token_seconds
+        cache.totals = PromptTotals(self.client.name, hits.num_tokens, saved, token_seconds, hits.num_stored, self._clock.now())
 
     async def _get(self, path: str) -> Any:
         status, raw = await self.client.fetch(path, self.client.key.get_headers())
@@ -381,6 +386,14 @@ class Monitor(ProxyMonitor):
             )
             raise PeerUnavailableError(f"{path} returned HTTP {status}", where=self._where, hint=hint)
         return from_json(raw)
+
+
+def _parse_metrics(metrics: bytes) -> HitTotals:
+    cached = Counter[bytes]()
+    for source, count in _CACHED_TOKENS.findall(metrics):
+        cached[source] += int(float(count))
+    num_tokens = int(sum(map(float, _PROMPT_TOKENS.findall(metrics))))
+    return HitTotals(num_tokens, cached.total(), cached[b"storage"])
 
 
 def _read_host_pool(info: Mapping[str, Any]) -> HostPool | None:

@@ -20,6 +20,8 @@ _SETTINGS = (
     *("speculative_algorithm", "speculative_num_draft_tokens", "disable_cuda_graph"),
 )
 _MAX_ADAPTERS = 1 << 20
+# In smaller prefills, such as warm-ups and health checks, the fixed cost of a step dominates, which a cache hit does not save.
+_MIN_TIMED_STEP_TOKENS = 32
 
 
 class _Counters(NamedTuple):
@@ -42,14 +44,25 @@ class StepReports:
     def __init__(self) -> None:
         self._meter = StepMeter()
         self._ranks: dict[int, _Rank] = {}
+        self._timed_seconds = 0.0
+        self._num_timed_tokens = 0.0
+
+    @property
+    def token_seconds(self) -> float:
+        """The mean time per token of the large prefill steps, or 0 if there have been none."""
+        return self._timed_seconds / max(self._num_timed_tokens, 1)
 
     def read(self, loads: Iterable[Mapping[str, Any]]) -> dict[int, StepTotals] | None:
         """Apply the load of each rank, and return the sums so far, if there are any. A malformed load is ignored."""
         for load in loads:
             with contextlib.suppress(ValueError, TypeError, LookupError, OverflowError):
                 rank = self._ranks.setdefault(load.get("dp_rank", 0), _Rank())
-                for steps in filter(is_plausible, rank.take_steps(load)):
-                    self._meter.add(steps)
+                for steps in rank.take_steps(load):
+                    if is_plausible(steps):
+                        self._meter.add(steps)
+                    if steps.num_prompt_tokens >= _MIN_TIMED_STEP_TOKENS * max(steps.num_steps, 1):
+                        self._timed_seconds += steps.seconds
+                        self._num_timed_tokens += steps.num_prompt_tokens
         return dict(self._meter.totals) or None
 
 

@@ -24,9 +24,11 @@ def up(servers, model, request):
     assert up.process.wait(60) == 0
 
 
-def test_kvferry_up_serves_and_fills_the_store(fleet, up):
+def test_kvferry_up_serves_fills_the_store_and_counts_savings(fleet, up):
     assert read_tokens(up.generate(PROMPTS[0])) == fleet.expected[0]
     wait_until(lambda: up.sum_metric("kvferry_namespace_blocks") >= 900 // 16, "the prompt is stored")
+    up.generate(PROMPTS[0]).raise_for_status()
+    wait_until(lambda: up.sum_metric("kvferry_fleet_saved_seconds_total") > 0, "the repeated prompt has saved time")
 
 
 @pytest.mark.parametrize("tenant", ["", "acme"])

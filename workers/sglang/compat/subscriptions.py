@@ -63,6 +63,7 @@ ORDER = {
     "generate_request": (Subscriber.RENDERING, Subscriber.FAILOVER, Subscriber.HIT_COUNTS, Subscriber.VERSIONS),
     # Recording a request is not part of its tokenization time.
     "_send_one_request": (Subscriber.TIMING, Subscriber.FAILOVER),
+    "_wait_one_response": (Subscriber.HIT_COUNTS,),
     "_result_dispatcher": (Subscriber.WITHDRAWAL, Subscriber.CACHE_FEED, Subscriber.MOVES),
     "run_batch": (Subscriber.NANS, Subscriber.AUDITS, Subscriber.FAILOVER),
     # A request with NaNs must be kept out of the radix cache before an audit reads what the cache has of it.

@@ -20,6 +20,7 @@ from kvferry.workers.sglang.constants import BACKEND, START_ONLY_FORMATS
 from kvferry.workers.sglang.identity.update_lock import UpdateLock
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.pooling import is_pooled
+from kvferry.workers.sglang.request.prompt_totals import TotalsMiddleware
 from kvferry.workers.sglang.request.token_ids import check_token_ids
 
 
@@ -89,7 +90,10 @@ def start_tokenize_time(server: ApiServer) -> None:
 def start_hit_counts(server: ApiServer) -> None:
     counter = HitCounter(server.stack, _read_hits)
     subscribe(server.manager, "generate_request", Subscriber.HIT_COUNTS, counter.generate)
-    server.stack = counter
+    totals = TotalsMiddleware(counter, server.servers)
+    subscribe(server.manager, "_wait_one_response", Subscriber.HIT_COUNTS, totals.follow)
+    server.stack = totals
+    server.announced.add(Feature.TOTALS)
 
 
 def _read_hits(result: Any) -> HitCount | None:

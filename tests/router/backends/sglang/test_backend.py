@@ -10,8 +10,11 @@ from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.sglang import serve_pair
 
 
-async def test_tokens_and_time_saved_by_caching_are_computed_from_prefill_instance_metrics():
-    async with serve_pair(prefill_info={"enable_metrics": True}) as (cluster, _, _):
+@pytest.mark.parametrize("has_metrics", [True, False], ids=["metrics", "plug-in"])
+async def test_tokens_and_time_saved_by_caching_are_computed_from_the_prefill_instances_counters(has_metrics):
+    async with serve_pair(prefill_info={"enable_metrics": has_metrics}) as (cluster, prefill, decode):
+        prefill.totals = {} if has_metrics else {"num_tokens": 100, "num_cached": 56, "num_stored": 16}
+        decode.totals = prefill.totals
 
         async def get_savings():
             return (await cluster.http.post("/admin/api/GetSavings", json={})).json()
@@ -19,7 +22,7 @@ async def test_tokens_and_time_saved_by_caching_are_computed_from_prefill_instan
         async def is_read():
             return (await get_savings())["numPromptTokens"] == "100"
 
-        await eventually(is_read, "the metrics are read", 60)
+        await eventually(is_read, "the counters are read", 60)
         saved = [(each["name"], each["numTokens"], each["seconds"]) for each in (await get_savings())["saved"]]
         assert saved[:2] == [("engine", "40", 20), ("memory", "16", 8)]
 

@@ -38,3 +38,16 @@ def test_malformed_values_are_ignored(value):
 @pytest.mark.parametrize("name", ["max_device_loras", "max_loras_per_batch"])
 def test_adapter_slots_have_either_name(name):
     assert read_max_adapters({"enable_lora": True, name: 3}) == 3
+
+
+def test_warm_up_and_health_checks_do_not_affect_the_prefill_time_per_token():
+    reports = StepReports()
+
+    def read(num_steps, num_tokens, seconds):
+        totals = {"total_prefill_steps": num_steps, "total_prefill_uncached_tokens": num_tokens}
+        reports.read([{"num_running_reqs": 0, "total_prefill_busy_us": seconds * 1e6, **totals}])
+        return reports.token_seconds
+
+    assert read(3, 30, 5) == 0
+    assert read(4, 1030, 7) == 0.002
+    assert read(5, 1031, 8) == 0.002
