@@ -147,6 +147,7 @@ class Router:
             _ = tasks.create_task(self.backend.sglang.weight_updater.run())
             _ = tasks.create_task(self.authenticator.watch_keys())
             _ = tasks.create_task(self.admin.run())
+            _ = tasks.create_task(self.admin.track_savings())
             _ = tasks.create_task(self.admin.features.run())
             _ = tasks.create_task(self.admin.record_eraser.run())
             _ = tasks.create_task(self.admin.links.run())

@@ -183,8 +183,8 @@ TABLE: tuple[Metric, ...] = (
         "fleet_lost_seconds",
         Kind.COUNTER,
         ("model", "seen_by", "cause"),
-        "Estimated prefill time of missed tokens. The two views overlap: router has all routers' requests, and store all "
-        "lookups in the sidecars' stores.",
+        "Prefill time of missed tokens, measured if possible. The two views overlap: router has all routers' requests, "
+        "and store all lookups in the sidecars' stores.",
     ),
     Metric(
         "fleet_predicted_hit_ratio",

@@ -5,7 +5,7 @@ The savings come from the counters of engines and sidecars, so they include the 
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -15,7 +15,17 @@ from kvferry.node import NodeStatus
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.fleet import Member
 from kvferry.router.admin.latency import add_totals
-from kvferry.router.admin.token_ledger import PROMPT, REQUEST_MISS, SAVED, STORE_MISS, Counts, ModelTotals, Reading, TokenLedger
+from kvferry.router.admin.token_ledger import (
+    MICROSECONDS,
+    PROMPT,
+    REQUEST_MISS,
+    SAVED,
+    STORE_MISS,
+    Counts,
+    ModelTotals,
+    Reading,
+    TokenLedger,
+)
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.misses.causes import Cause, Miss
 from kvferry.router.shared.state import DAY, SharedState
@@ -26,6 +36,7 @@ _RETENTION_SECONDS = 30 * DAY
 _MAX_ROUTERS = 1024
 _MAX_REPORTERS = 1 << 14
 _MAX_NAMED = 3
+_MAX_MARKS = 10
 _READINGS_PER_STEP = 256
 _SOURCES = {
     "engine": "The engine's own prefix cache had them.",
@@ -51,8 +62,9 @@ FindTotals = Callable[[str], PromptTotals | None]
 
 
 class Savings:
-    """Totals that only grow, although instances and routers restart. Tokens are priced once their model has been timed.
+    """Totals that only grow, although instances and routers restart.
 
+    Tokens without a measured time are priced once their model has been timed.
     ``find_totals`` returns the counters of an instance whose engine has no cache of its own.
     """
 
@@ -62,18 +74,32 @@ class Savings:
         self._shared = shared or SharedState()
         self._ledgers = self._shared.add_topic("savings", TokenLedger, _RETENTION_SECONDS, 1)
         self._misses = self._shared.add_topic("misses", dict[str, Counts], _RETENTION_SECONDS, _MAX_ROUTERS)  # By router.
+        # Earlier releases would take the times for tokens, so these have their own topic.
+        self._timed_misses = self._shared.add_topic("timed-misses", dict[str, Counts], _RETENTION_SECONDS, _MAX_ROUTERS)
         self._own_misses: dict[str, Counts] = {}  # By model.
+        self._own_timed_misses: dict[str, Counts] = {}
+        self._marks: deque[tuple[float, Counts]] = deque(maxlen=_MAX_MARKS)  # Times, and the tokens counted by then.
         self._readings: dict[str, Reading] = {}  # Those that the next update adds, by reporter.
         self._speeds: dict[str, list[float]] = defaultdict(list)  # Likewise, by model.
         self._last_totals: dict[str, int] = {}  # By reporter.
         self._exported: dict[tuple[str, ...], float] = {}  # By metric and labels.
         self._has_new_misses = False
 
-    def add_miss(self, model: str, miss: Miss) -> None:
-        """Count tokens that one of this router's requests had to compute."""
-        add_totals(self._own_misses.setdefault(model, {}), {(REQUEST_MISS, str(miss.cause)): miss.num_tokens})
-        self._misses.put(self._shared.router_id, self._own_misses)
+    def add_miss(self, model: str, miss: Miss, seconds: float | None = None) -> None:
+        """Count tokens that this router's requests had to compute, and the ``seconds`` that took if they were measured."""
+        counts = {(REQUEST_MISS, str(miss.cause)): miss.num_tokens}
+        if seconds is None:
+            add_totals(self._own_misses.setdefault(model, {}), counts)
+            self._misses.put(self._shared.router_id, self._own_misses)
+        else:
+            counts[MICROSECONDS, str(miss.cause)] = round(seconds * 1e6)
+            add_totals(self._own_timed_misses.setdefault(model, {}), counts)
+            self._timed_misses.put(self._shared.router_id, self._own_timed_misses)
         self._has_new_misses = True
+
+    def mark(self, now: float) -> None:
+        """Remember the present totals. What has been added since the oldest of the last few marks counts as recent."""
+        self._marks.append((now, self._sum_models().tokens))
 
     def update(self, members: Sequence[Member]) -> None:
         """Add what the instances have counted since the last call, and update the metrics."""
@@ -128,10 +154,7 @@ class Savings:
         if self._has_new_misses:
             list(self.add_readings())
         predictions, store_bytes = _predict(members)
-        totals = ModelTotals()
-        for each in self._get_ledger().models.values():
-            add_totals(totals.tokens, each.tokens)
-            add_totals(totals.seconds, each.seconds)
+        totals = self._sum_models()
         return pb.GetSavingsResponse(
             num_prompt_tokens=totals.tokens.get((PROMPT, ""), 0),
             saved=[_describe_share(totals, SAVED, [source], source, text) for source, text in _SOURCES.items()],
@@ -142,21 +165,38 @@ class Savings:
             notes=_list_notes(members),
         )
 
+    def describe_recent(self, now: float) -> pb.RecentHits:
+        if not self._marks:
+            return pb.RecentHits()
+        since, earlier = self._marks[0]
+        growth = Counter(self._sum_models().tokens) - Counter(earlier)
+        saved = {source: growth[SAVED, source] for source in _SOURCES}
+        return pb.RecentHits(seconds=now - since, num_prompt_tokens=growth[PROMPT, ""], saved_tokens=saved)
+
     def count_misses(self) -> dict[str, Counter[str]]:
         """Return the tokens that the requests of all routers had to compute, by model and cause."""
         totals = defaultdict[str, Counter[str]](Counter)
         for reading in self._read_request_misses():
-            for (_, cause), num_tokens in reading.counts.items():
-                totals[reading.model][cause] += num_tokens
+            for (kind, cause), num_tokens in reading.counts.items():
+                if kind == REQUEST_MISS:
+                    totals[reading.model][cause] += num_tokens
+        return totals
+
+    def _sum_models(self) -> ModelTotals:
+        totals = ModelTotals()
+        for each in self._get_ledger().models.values():
+            add_totals(totals.tokens, each.tokens)
+            add_totals(totals.seconds, each.seconds)
         return totals
 
     def _get_ledger(self) -> TokenLedger:
         return self._ledgers.get("") or TokenLedger()
 
     def _read_request_misses(self) -> Iterator[Reading]:
-        for router, models in self._misses.read().items():
-            for model, counts in models.items():
-                yield Reading(f"{router} {model}", model, sum(counts.values()), counts)
+        for prefix, topic in (("", self._misses), ("timed ", self._timed_misses)):
+            for router, models in topic.read().items():
+                for model, counts in models.items():
+                    yield Reading(f"{prefix}{router} {model}", model, sum(counts.values()), counts)
 
     def _export(self, model: str, totals: ModelTotals) -> None:
         """Raise the counters to a model's totals. In another router's ledger, one of those can briefly be lower."""

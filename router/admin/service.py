@@ -81,6 +81,7 @@ _DEFAULT_WINDOW_SECONDS = 300
 _MAX_CACHED_REPLIES = 64
 _MAX_INLINE_BYTES = 32 << 10
 _MEMBERS_PER_SLICE = 32
+_SAVINGS_SECONDS = 60.0
 _TRACK_SECONDS = 0.5
 _TRACK_SECONDS_PER_INSTANCE = 0.002
 _UNLOGGED_ENDPOINTS = ("tokenize", "detokenize", "messages_count_tokens")
@@ -247,6 +248,14 @@ class AdminService:
                 history.track(self._clock.now())
             await asyncio.sleep(max(_TRACK_SECONDS, _TRACK_SECONDS_PER_INSTANCE * len(self._health.instances)))
 
+    @restarting("the tracking of savings")
+    async def track_savings(self) -> None:
+        """Update the savings until cancelled, so that their recent part is known even if nothing scrapes the router."""
+        while True:
+            await asyncio.sleep(_SAVINGS_SECONDS)
+            await self.update_savings_in_slices(await self.fleet.select())
+            self._savings.mark(self._clock.now())
+
     async def close(self) -> None:
         await self._replies.close()
         await self._plane.close()
@@ -308,6 +317,7 @@ class AdminService:
                 members = await self.fleet.select()
                 await self.update_savings_in_slices(members)
                 response = self._savings.describe(members, is_admin=is_admin)
+                response.recent.CopyFrom(self._savings.describe_recent(self._clock.now()))
             case "ListRequests":
                 response = self._requests.list_requests(request)
             case "ListEvents":
@@ -493,8 +503,8 @@ class AdminService:
     def _collect_misses(self) -> None:
         """Bring the causes of misses up to date in the request log, the savings and the metrics."""
         for ledger in self._miss_ledgers:
-            for model, miss in ledger.collect():
-                self._savings.add_miss(model, miss)
+            for model, miss, seconds in ledger.collect():
+                self._savings.add_miss(model, miss, seconds)
 
     def _record_operation(self, operation: pb.Operation) -> None:
         details = {name: getattr(operation, name) or None for name in ("instance", "destination", "key", "summary", "error")}

@@ -17,6 +17,8 @@ PROMPT = "prompt"
 SAVED = "saved"
 REQUEST_MISS = "router"
 STORE_MISS = "store"
+# The measured prefill time of a reading's request misses. It is kept as a count, so that earlier releases preserve its baseline.
+MICROSECONDS = "microseconds"
 
 Counts = dict[tuple[str, str], int]
 """Tokens by their kind, and by source or cause."""
@@ -34,6 +36,11 @@ class Reading(NamedTuple):
     total: int
     counts: Counts
     time: float = 0.0
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the tokens come with their measured time, and need no estimate."""
+        return any(kind == MICROSECONDS for kind, _ in self.counts)
 
 
 class _Baseline(Struct, array_like=True):
@@ -82,8 +89,13 @@ class TokenLedger(Struct):
         if len(self.baselines) > _MAX_REPORTERS:
             del self.baselines[next(iter(self.baselines))]
         totals = self.models.setdefault(reading.model, ModelTotals())
-        add_totals(totals.tokens, growth)
-        add_totals(totals.unpriced, growth)
+        tokens = {key: count for key, count in growth.items() if key[0] != MICROSECONDS}
+        add_totals(totals.tokens, tokens)
+        if reading.is_timed:
+            seconds = {(REQUEST_MISS, cause): count / 1e6 for (kind, cause), count in growth.items() if kind == MICROSECONDS}
+            add_totals(totals.seconds, seconds)
+        else:
+            add_totals(totals.unpriced, tokens)
 
 
 def _find_growth(before: Counts, counts: Counts) -> Counts:

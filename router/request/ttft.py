@@ -63,6 +63,21 @@ def split_ttft(
     return seconds
 
 
+def measure_prefill(timeline: Timeline, first_token_at: float | None, pair: Pair, report: HandoffReport | None) -> float | None:
+    """Return the seconds of the prefill stage of a request with one attempt, or None if the router has not seen its end.
+
+    A request that does not stream has no first token, but its prefill instance responds separately.
+    """
+    ended_at = first_token_at
+    if ended_at is None:
+        ended_at = next((span.end for span in timeline.spans if span.name == "prefill"), math.inf)
+        if pair.decode.kv_format.engine == VLLM and report:  # Its prefill instance responds before the transfer ends.
+            ended_at += report.queue_seconds + report.tail_seconds
+    if ended_at == math.inf or not timeline.spans:
+        return None
+    return split_ttft(timeline, timeline.spans[0].start, ended_at, pair, report)[TtftStage.PREFILL] or None
+
+
 def _list_boundaries(
     timeline: Timeline, spans: list[Span], first_token_at: float, pair: Pair, report: HandoffReport | None
 ) -> list[_Boundary]:

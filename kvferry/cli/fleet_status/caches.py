@@ -20,10 +20,16 @@ def print_caches(console: Console, savings: pb.GetSavingsResponse) -> None:
     console.print()
     console.print(styled("Caches", "bold"), f"have held {hit_ratio:.0%} of {num_tokens:,} prompt tokens")
     if hits:
-        columns = "tokens", "hit ratio", "prefill saved"
+        recent = savings.recent
+        columns = ["tokens", "hit ratio", "prefill saved"]
+        if recent.num_prompt_tokens:
+            columns.append(f"hit ratio, last {ago(recent.seconds)}")
         table = new_table("tier", *columns, right=columns)
         for each in hits:
-            table.add_row(each.name, f"{each.num_tokens:,}", f"{each.num_tokens / num_tokens:.0%}", _format_saved(each))
+            cells = [f"{each.num_tokens:,}", f"{each.num_tokens / num_tokens:.0%}", _format_saved(each)]
+            if recent.num_prompt_tokens:
+                cells.append(f"{recent.saved_tokens[each.name] / recent.num_prompt_tokens:.0%}")
+            table.add_row(each.name, *cells)
         console.print(table)
     for line in filter(None, (_advise_size(savings), *savings.notes)):
         console.print(styled(line))

@@ -32,6 +32,7 @@ from kvferry.router.misses.memory import Match, PromptMemory, Variant, digest, d
 from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, Options, derive_scope, hash_options
 from kvferry.router.payloads.bodies import is_set
 from kvferry.router.request.run import Run
+from kvferry.router.request.ttft import measure_prefill
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart
 from kvferry.types import RequestId
@@ -68,8 +69,9 @@ class MissLedger:
         self.history = PromptHistory(secrets.randbits(64))
         self._has_warned = False
         self._num_lookups = _MAX_SAVED_LOOKUPS
-        self._batch: list[tuple[str, Match, Circumstances, list[Miss]]] = []
-        self._uncollected = defaultdict[tuple[str, str], dict[Cause, int]](dict)  # Tokens by model, adapter and cause.
+        self._batch: list[tuple[str, Match, Circumstances, list[Miss], float | None]] = []
+        # Tokens and their measured seconds, by model, adapter and whether they were timed, and then by cause.
+        self._uncollected = defaultdict[tuple[str, str, bool], dict[Cause, tuple[int, float]]](dict)
 
     @property
     def seed(self) -> int:
@@ -83,38 +85,42 @@ class MissLedger:
     def memory(self) -> PromptMemory:
         return self.history.memory
 
-    def submit(self, model: str, match: Match, seen: Circumstances) -> list[Miss]:
-        """Return the list to which the next :meth:`flush` adds a finished request's misses."""
+    def submit(self, model: str, match: Match, seen: Circumstances, token_seconds: float | None) -> list[Miss]:
+        """Return the list to which the next :meth:`flush` adds a finished request's misses.
+
+        ``token_seconds`` is its prefill time per computed token, if that was measured.
+        """
         if self._num_lookups < _MAX_SAVED_LOOKUPS:
             self._num_lookups += _LOOKUPS_PER_REQUEST
         # What the earlier request does after this one has ended cannot explain this one's misses.
         if match.base and not match.base.is_finished:
             match.base = replace(match.base)
         misses: list[Miss] = []
-        self._batch.append((model, match, seen, misses))
+        self._batch.append((model, match, seen, misses, token_seconds))
         if len(self._batch) >= _BATCH_SIZE:
             self.flush()
         return misses
 
     def flush(self) -> None:
         """Attribute the misses of all finished requests. Call this before reading any."""
-        for model, match, seen, misses in self._batch:
+        for model, match, seen, misses, token_seconds in self._batch:
             try:
                 misses.extend(attribute(match, seen))
             except Exception:  # The other requests still get their causes.
                 log.exception("internal error while attributing cache misses")
-            totals = self._uncollected[model, match.visit.variant.adapter]
+            totals = self._uncollected[model, match.visit.variant.adapter, token_seconds is not None]
             for cause, num_tokens, _ in misses:
-                totals[cause] = totals.get(cause, 0) + num_tokens
+                num_before, seconds = totals.get(cause, (0, 0.0))
+                totals[cause] = num_before + num_tokens, seconds + num_tokens * (token_seconds or 0.0)
         self._batch.clear()
 
-    def collect(self) -> list[tuple[str, Miss]]:
-        """Flush, update the metrics, and return each base model's misses since the last call."""
+    def collect(self) -> list[tuple[str, Miss, float | None]]:
+        """Flush, update the metrics, and return each base model's misses since the last call, with any measured seconds."""
         self.flush()
         totals = []
-        for (model, adapter), counts in self._uncollected.items():
-            misses = [Miss(*each) for each in counts.items()]
-            totals += [(model, each) for each in misses]
+        for (model, adapter, is_timed), counts in self._uncollected.items():
+            misses = [Miss(cause, num_tokens) for cause, (num_tokens, _) in counts.items()]
+            totals += [(model, each, counts[each.cause][1] if is_timed else None) for each in misses]
             for cause, num_tokens, _ in hide_other_tenants(misses):  # Reading the metrics needs no key.
                 self._metrics.counter("missed_tokens").labels(adapter or model, cause.value).inc(num_tokens)
         self._uncollected.clear()
@@ -210,7 +216,7 @@ class MissTracker:
         visit = self._match.visit
         self._monitor = monitor
         self._flight = self._run.position.feedback.flight
-        if monitor.host_pool and self._flight:
+        if self._flight:
             self._num_prefills = max(1, self._flight.prefill.backlog.prefills.num_prefills)
         visit.instance = label
         visit.rank = rank
@@ -304,7 +310,26 @@ class MissTracker:
         if self._is_attributed:
             if self._comparison and self._has_hit_compared():
                 self._comparison.discard_change(self._match)
-            run.stats.misses = self._ledger.submit(monitor.instance.models[0], self._match, self._describe_circumstances())
+            seen = self._describe_circumstances()
+            run.stats.misses = self._ledger.submit(monitor.instance.models[0], self._match, seen, self._time_token())
+
+    def _time_token(self) -> float | None:
+        """Return the prefill time per computed token, or None if this request does not tell it."""
+        run = self._run
+        visit = self._match.visit
+        num_computed = visit.num_tokens - visit.num_cached
+        if not (run.position.pair and num_computed and run.attempts == 1):
+            return None
+        # The first output of a request that does not stream is its whole response.
+        first_token_at = run.progress.first_token_at if self._flight and self._flight.demand.streams else None
+        seconds = measure_prefill(run.timeline, first_token_at, run.position.pair, run.handoff_report)
+        if seconds is None:
+            seconds = self._ledger.clock.now() - self._dispatched_at
+        elif self._num_prefills == 1 and num_computed >= visit.num_cached:
+            return seconds / num_computed
+        # The time may have gone mostly to other requests, to loading KV or to decoding, so it only limits the engine's average.
+        totals = self._monitor.cache.totals
+        return min(seconds / num_computed, totals.token_seconds) if totals and totals.token_seconds else None
 
     def _has_hit_compared(self) -> bool:
         """Return whether the request names an earlier one, and has hit all of its whole blocks."""

@@ -1,5 +1,6 @@
 """What an operator sees while the engines' names, keys and caches change."""
 
+from kvferry.router.backends.proxy.miss_tracking import MissTracker
 from kvferry.router.backends.vllm.monitor import Monitor
 from tests.fakes.cluster import eventually
 from tests.fakes.verify import ADMIN_KEY
@@ -32,6 +33,7 @@ async def test_prefill_time_lost_to_cache_misses_is_reported_when_instances_list
         b'\nvllm:kvferry_prompt_tokens_total{source="computed"} 100'
         b"\nvllm:kvferry_timed_prefill_tokens_total{} 100\nvllm:kvferry_timed_prefill_seconds_total{} 50"
     )
+    monkeypatch.setattr(MissTracker, "_time_token", lambda _: None)
     read = Monitor._read_totals
     monkeypatch.setattr(Monitor, "_read_totals", lambda self, text: read(self, timing if self.instance.role.prefills else text))
     async with vllm_cluster([{}], [{"models": ("n", "m")}], admin_key=ADMIN_KEY) as router:
