@@ -30,10 +30,13 @@ def run(config: StatusConfig) -> int:
 async def _fetch(config: StatusConfig) -> Snapshot:
     client = AdminClient(RouterApi(config.router, config).send)
     await client.call(pb.GetSessionRequest(), pb.GetSessionResponse)  # Its short timeout soon reveals a router that hangs.
-    cluster = await client.call(pb.GetClusterRequest(), pb.GetClusterResponse)
-    listing = await client.list_all(pb.ListInstancesRequest(), pb.ListInstancesResponse)
-    traffic = await client.call(pb.GetTimeSeriesRequest(), pb.GetTimeSeriesResponse)
-    savings = await client.call(pb.GetSavingsRequest(), pb.GetSavingsResponse)
+    # Three of these read the sidecars. Together, they wait only once for a sidecar that is frozen.
+    cluster, listing, traffic, savings = await asyncio.gather(
+        client.call(pb.GetClusterRequest(), pb.GetClusterResponse),
+        client.list_all(pb.ListInstancesRequest(), pb.ListInstancesResponse),
+        client.call(pb.GetTimeSeriesRequest(), pb.GetTimeSeriesResponse),
+        client.call(pb.GetSavingsRequest(), pb.GetSavingsResponse),
+    )
     return Snapshot(cluster, listing.instances, traffic, savings)
 
 

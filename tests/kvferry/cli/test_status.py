@@ -10,6 +10,7 @@ from kvferry.cli.blocks.tables import new_console
 from kvferry.cli.fleet_status.snapshot import Health, Snapshot
 from kvferry.cli.fleet_status.tables import print_snapshot
 from kvferry.proto import admin_pb2 as pb
+from kvferry.router.admin.control.fleet import Fleet
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import REQUEST, free_port, vllm_cluster
 
@@ -37,6 +38,18 @@ async def test_status_shows_instances_traffic_and_errors(capsys):
     assert "TTFT: median" in text
     assert fields["status"] == "healthy"
     assert len(fields["instances"]) == 3
+
+
+async def test_status_waits_only_once_for_a_frozen_sidecar(monkeypatch):
+    all_waiting = asyncio.Barrier(3)
+
+    async def select_late(fleet, *args, select=Fleet.select):
+        await asyncio.wait_for(all_waiting.wait(), 30)
+        return await select(fleet, *args)
+
+    async with vllm_cluster([{}], [{}]) as router:
+        monkeypatch.setattr(Fleet, "select", select_late)
+        assert await run_status(router) == 0
 
 
 async def test_status_needs_only_a_viewer_key(tmp_path, monkeypatch, capsys):
@@ -166,3 +179,13 @@ def test_status_says_what_each_tier_has_saved_and_how_large_the_stores_should_be
     assert "Caches have held 60% of 10,000 prompt tokens" in text
     assert "engine 5,000 50% 7 min disk 1,000 10% not timed yet" in text
     assert f"The stores' 64 GiB of memory have held 80% of the recent lookups. {advice}" in text
+
+
+def test_status_shows_the_recent_hit_ratio_of_each_tier(capsys):
+    recent = pb.RecentHits(seconds=590, num_prompt_tokens=200, saved_tokens={"disk": 150})
+    savings = pb.GetSavingsResponse(num_prompt_tokens=10_000, recent=recent)
+    savings.saved.add(name="engine", num_tokens=5000, seconds=420)
+    savings.saved.add(name="disk", num_tokens=1000, seconds=60)
+    print_snapshot(new_console(), Snapshot(pb.GetClusterResponse(), [], pb.GetTimeSeriesResponse(), savings))
+    text = " ".join(capsys.readouterr().out.split())
+    assert "hit ratio, last 10 min engine 5,000 50% 7 min 0% disk 1,000 10% 1 min 75%" in text
