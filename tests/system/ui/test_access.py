@@ -1,7 +1,6 @@
 """Keys, cross-site requests, the content security policy, and a router that is empty or gone."""
 
 import re
-import signal
 import subprocess
 import sys
 
@@ -10,6 +9,7 @@ from playwright.sync_api import Error, expect
 
 from kvferry.launch.cluster import free_port
 from tests.system.e2e.cluster_process import wait_until
+from tests.system.ui.cluster import suspended
 from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 
 _POST = """([url, body, options]) =>
@@ -164,9 +164,20 @@ def test_dashboard_handles_sign_in_warnings_empty_views_and_a_router_outage(brow
         expect(ui.page.get_by_role("alert")).to_contain_text("A proxy cannot reach the router")
         ui.page.unroute("**/admin/api/*")
         expect(ui.page.get_by_role("button", name="Live")).to_be_visible()
-        process.send_signal(signal.SIGSTOP)
-        expect(ui.page.get_by_role("button", name="Live")).to_be_hidden(timeout=25_000)  # A call times out after 30 s.
-        process.send_signal(signal.SIGCONT)
-        expect(ui.page.get_by_role("button", name="Live")).to_be_visible()
         process.kill()
         expect(ui.page.get_by_role("alert")).to_contain_text("The router is not responding. The data below is out of date.")
+
+
+def test_frozen_router_is_neither_healthy_nor_live_before_a_call_times_out(browser, unused_cluster):
+    with open_dashboard(browser, unused_cluster.url) as ui:
+        ui.page.add_init_script("AbortSignal.timeout = () => new AbortController().signal")
+        ui.page.reload()
+        banner = ui.page.get_by_role("banner")
+        live = banner.get_by_role("button", name="Live")
+        expect(banner).to_contain_text("Healthy")
+        expect(live).to_be_visible()
+        with suspended(unused_cluster.process.pid, unused_cluster.pid("router")):  # The supervisor could restart the router.
+            expect(ui.page.get_by_role("alert").first).to_contain_text("The router is not responding")
+            expect(banner).not_to_contain_text("Healthy")
+            expect(live).to_be_hidden()
+        expect(live).to_be_visible()
