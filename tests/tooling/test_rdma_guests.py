@@ -44,6 +44,14 @@ def test_silent_guest_is_stopped(run, monkeypatch):
     assert "guest 1 has printed nothing for 0 s" in run("exec sleep 1000")
 
 
+def test_failure_of_a_silent_guest_names_its_running_test(run, monkeypatch):
+    def lose_patience(_):
+        monkeypatch.setattr(guests, "MAX_SILENT_SECONDS", 0)
+
+    failures = run(r"printf 'a::ends PASSED\na::hangs '; exec sleep 1000", show=lose_patience)
+    assert failures[0] == "guest 1 has printed nothing for 0 s\na::hangs"
+
+
 @pytest.mark.parametrize(("jobs", "load", "num_guests"), [("auto", 0.2, 2), ("auto", 1, 1), ("auto", 7, 1), ("3", 7, 3)])
 def test_only_idle_cores_get_a_guest_by_default(monkeypatch, jobs, load, num_guests):
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1})
