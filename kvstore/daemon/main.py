@@ -61,30 +61,32 @@ def _run_named(config: DaemonConfig) -> int:
 
 
 async def _serve_until_signalled(config: DaemonConfig) -> None:
-    """Serve until a signal arrives, which also aborts an unfinished start. A second one cuts the saving of blocks short."""
+    """Serve until a signal arrives, which also aborts an unfinished start. A second one cuts the saving of blocks short.
+
+    Only SIGTERM hands the stores over to peers.
+    """
     serving = cast("asyncio.Task[None]", asyncio.current_task())
     stop = asyncio.Event()
     node = None
-    num_signals = 0
+    signals: list[int] = []
     parent = os.getppid()
 
     def is_hurried() -> bool:
         # An engine that has died is about to be restarted, and its new sidecar needs this one's sockets and disks.
         is_supervised = config.ready_fd is not None or config.die_with_parent
-        return num_signals > 1 or (is_supervised and os.getppid() != parent)
+        return len(signals) > 1 or (is_supervised and os.getppid() != parent)
 
-    def on_signal() -> None:
-        nonlocal num_signals
-        num_signals += 1
+    def on_signal(number: int) -> None:
+        signals.append(number)
         if node is None and not stop.is_set():
             serving.cancel()
         stop.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+        asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
     with contextlib.suppress(asyncio.CancelledError):
         await configure_member(config.mtls_dir, config.directory)
-        async with serve(config, is_hurried) as node:
+        async with serve(config, is_hurried, lambda: signal.SIGTERM in signals) as node:
             for warning in security.list_warnings():
                 log.warning("%s", warning)
             if config.ready_fd is not None:
@@ -97,11 +99,13 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
 
 
 @contextlib.asynccontextmanager
-async def serve(config: DaemonConfig, is_hurried: Callable[[], bool] = lambda: False) -> AsyncIterator[BasePool]:
+async def serve(
+    config: DaemonConfig, is_hurried: Callable[[], bool] = lambda: False, hands_over: Callable[[], bool] = lambda: False
+) -> AsyncIterator[BasePool]:
     """Run a sidecar inside this context, and yield its primary pool, the one that exists from start-up.
 
-    It uses the process's credentials, which :func:`run` chooses. On exit, peers take over its blocks, and the disk and
-    object tiers save those that they lack, unless ``is_hurried()`` becomes True.
+    It uses the process's credentials, which :func:`run` chooses. On exit, the disk and object tiers save the blocks that
+    they lack, and peers take them over if ``hands_over()``. Both end early once ``is_hurried()`` is True.
     """
     config = complete_addresses(config)
     require_reachable("--listen", config.listen, config.advertise)
@@ -111,6 +115,7 @@ async def serve(config: DaemonConfig, is_hurried: Callable[[], bool] = lambda: F
         sidecar = Sidecar(_with_defaults(config), stack, is_hurried)
         async with sidecar.running() as node:
             yield node
+            sidecar.hands_over = hands_over()
 
 
 def _require_writable(ready_fd: int) -> None:

@@ -156,6 +156,8 @@ class Sidecar:
         self._drain: Drain
         self._is_hurried = is_hurried
         self._hand_over = HandOver(self._progress, is_hurried)
+        self.hands_over = True
+        """Whether peers take over the stores' blocks at the shutdown."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[BasePool]:
@@ -206,7 +208,7 @@ class Sidecar:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(pool.services.flush(_FLUSH_SECONDS, self._extend_flush)) for pool in self._pools.values()]
             # An engine that has asked for the hand-over has also decided when it ends.
-            if not self._hand_over.has_begun and self._drain.count_left():
+            if self.hands_over and not self._hand_over.has_begun and self._drain.count_left():
                 tasks.append(group.create_task(self._hand_over.wait_for(self._drain.migrate())))
             _, unfinished = await asyncio.wait(tasks, timeout=_STOP_SECONDS)
             if unfinished:  # A supervisor may kill this process before the tiers have finished.

@@ -661,6 +661,11 @@ class BlockPool:
         """
         return self._table.count_idle(step, now, seconds)
 
+    def backdate(self, keys: Sequence[BlockKey], used_at: float) -> None:
+        """Record that the stored ones of ``keys`` were last used at ``used_at``. The policy's eviction order stays as it is."""
+        blocks = map(self.stored().get, keys)
+        self._table.set_used_at([block.id for block in blocks if block is not None], used_at)
+
     def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> bool:
         """Evict exactly ``count`` blocks that ``may_go`` accepts, or evict none and return False. O(prefixes + count).
 

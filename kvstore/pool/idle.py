@@ -7,7 +7,8 @@ must not shrink for others' replicas.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Sequence
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.holds import Block
@@ -51,6 +52,16 @@ def evict_idle(pool: BlockPool, blocks: int, kept: Collection[BlockKey], now: fl
 def evict_unused(pool: BlockPool, blocks: int, kept: Collection[BlockKey], now: float, seconds: float) -> bool:
     """Evict ``blocks`` blocks that have been unused for ``seconds`` and are not in ``kept``, or evict none and return False."""
     return pool.evict_matching(blocks, _select_unused(pool, kept, now, seconds))
+
+
+def count_recent(pool: BlockPool, keys: Sequence[BlockKey], since: float) -> int:
+    """Return how many leading ``keys`` of a prefix are stored and have been used after ``since``, or are in use."""
+
+    def is_old(key: BlockKey) -> bool:
+        block = pool.stored().get(key)
+        return block is None or (not block.holders and block.used_at <= since)
+
+    return bisect_left(keys, True, key=is_old)  # A block is used whenever one of its descendants is.
 
 
 def _select_unused(pool: BlockPool, kept: Collection[BlockKey], now: float, seconds: float) -> Callable[[Block], bool]:

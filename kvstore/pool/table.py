@@ -317,6 +317,9 @@ class BlockTable:
         """
         self._remove(blocks, Removal.ASKED)
 
+    def set_used_at(self, blocks: list[BlockId], time: float) -> None:
+        self._core.set_used_at(blocks, time)
+
     def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> bool:
         leaves = map(self.slots.__getitem__, self._core.sample_oldest_leaves(_MIN_EXAMINED_LEAVES + 2 * count))
         found = list(islice(chains.walk_evictable(self.tree.stored, self.tree.num_children, may_go, leaves), count))

@@ -8,6 +8,7 @@ import os
 import re
 import secrets
 import shutil
+import signal
 import subprocess
 import tempfile
 import threading
@@ -64,6 +65,8 @@ class SidecarProcess:
             thread that calls :meth:`launch`.
     """
 
+    _STOP_SIGNAL = signal.SIGTERM
+
     def __init__(
         self, options: Mapping[str, object], environment: Mapping[str, str], scratch: Path | None, cpus: set[int] | None = None
     ) -> None:
@@ -110,7 +113,8 @@ class SidecarProcess:
             if (process := self._process) is not None and time.monotonic() > deadline:
                 process.kill()
             elif process is not None and process is not terminated:
-                (terminated := process).terminate()
+                terminated = process
+                process.send_signal(self._STOP_SIGNAL if self._ready.done() else signal.SIGTERM)
             yield
 
     def _supervise(self) -> None:
@@ -199,6 +203,8 @@ class SidecarProcess:
 
 class EmbeddedSidecar(SidecarProcess):
     """The private sidecar of a client that was given no address. ``KVFERRY_*`` environment variables do not set its options."""
+
+    _STOP_SIGNAL = signal.SIGINT  # Closing a client does not wait for peers to take over its store.
 
     def __init__(self, options: Mapping[str, object]) -> None:
         hint = "Run `kvferry daemon` from an environment with a newer Python, and pass its --socket-dir as address=."

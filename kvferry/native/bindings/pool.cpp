@@ -256,6 +256,9 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
             }
             return num_idle;
         })
+        .def("set_used_at", [](Table& t, Object blocks, double time) {
+            for (Id id : read_ids(t, blocks)) t.records[id].used_at = time;
+        })
         .def("list_ranges", [](Table& t, Object blocks) {
             std::vector<std::tuple<Id, Id, int>> ranges;  // first block, length, state
             Id previous = kNone;

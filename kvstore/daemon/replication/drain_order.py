@@ -21,12 +21,12 @@ async def rank_ends(pool: BlockPool, is_done: Callable[[BlockKey], bool]) -> lis
     The scan takes no lock and yields to the event loop, so the prefixes may have been evicted since.
     """
     pinned = [key for key in list(pool.pinned) if not is_done(key)]
-    newest: list[tuple[int, BlockKey]] = []  # a min-heap
+    newest: list[tuple[tuple[float, int], BlockKey]] = []  # a min-heap
     for block in _scan_idle_ends(pool):
         if block is None:
             await asyncio.sleep(0)
             continue
-        released = block.let_go
+        released = block.used_at, block.let_go  # A prefix from another node has kept its age.
         if len(newest) == MAX_ENDS and released < newest[0][0]:
             continue
         if (key := block.key) is None or is_done(key):

@@ -81,12 +81,11 @@ class Migration:
         self._moved_pins: set[tuple[BlockKey, Pin]] = set()  # The pins that a successor has taken over, by their last key.
         self._pin_refusal = ""
         self._full: set[NodeAddress] = set()  # The nodes that have taken their share.
-        self._has_ended = False
         self._wakeup = asyncio.Event()
 
     def rescan(self) -> None:
-        """Look for newly cached prefixes now, and stay :attr:`moving` until none is left."""
-        self.moving = not self._has_ended
+        """Look for newly cached prefixes, or for a successor, now. Stay :attr:`moving` until nothing more can be migrated."""
+        self.moving = True
         self._wakeup.set()
 
     def owns(self, owner: OwnerId) -> bool:
@@ -107,10 +106,16 @@ class Migration:
         return f"no other node has taken over {format_count(len(pins), 'hard pin')}: {why}"
 
     async def run(self) -> None:
-        """Send this draining node's cached prefixes to another node, until cancelled or no node accepts more.
+        """Send this node's cached prefixes to other nodes until cancelled, including those that are cached meanwhile.
 
-        Prefixes that are cached in the meantime are sent too.
+        Once no node accepts more, only :meth:`rescan` starts another attempt.
         """
+        while True:
+            await self._migrate()
+            self._wakeup.clear()
+            await self._wakeup.wait()
+
+    async def _migrate(self) -> None:
         try:
             # A store outlives its workers. Any other pool raises without one, which ends the migration.
             if self._describe().worker is None:
@@ -129,7 +134,6 @@ class Migration:
             raise
         finally:
             self.moving = False
-            self._has_ended = True
             fields = logs.shown(blocks=self.blocks, left=self.count_left(), to=self.successor, why=self.why or None)
             log.log(logging.INFO if self._state.store_or_none else logging.DEBUG, "cache migration finished: %s", fields)
 
@@ -137,12 +141,13 @@ class Migration:
         """Try to migrate the cache to each candidate node in turn. Return False if a later retry may make progress."""
         try:
             candidates = await self._candidates()
+            is_final = bool(candidates) or await self._directory.is_complete()
         except KvferryError as error:
             self.why = str(error)
             return False
         if not candidates:
             self.why = "no other node in service has an engine or client with the same model, KV layout and role"
-            return True
+            return is_final
         await self._move_hard_pins([info for info, _ in candidates])
         if self._list_pins_left(Pin.HARD) and not is_last_try:  # A store that is still growing has more room soon.
             return False
@@ -251,6 +256,9 @@ class Migration:
             return
         finally:
             await channel.close()
+        if not size:
+            self.why = f"{info.address} does not respond, or has no memory yet"
+            return
         self.why = "the migration reached its limit of half of the successor's free blocks"
         self._full.add(info.address)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -29,7 +29,7 @@ from kvferry.errors import (
     Where,
 )
 from kvferry.handoff import Ticket
-from kvferry.keys import BlockKey, Namespace
+from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.gate import Gate
@@ -213,10 +213,21 @@ class Fetcher:
             self._make_room(request)
         if request.copy_id:
             self.links.record(f"{request.copy_id:.64}/{len(keys)}", keys)
-        num_copied = await self.puller.copy(FETCH, source.control, keys, seconds, request.namespace, is_current=is_current)
+        with self._keeping_age(keys, request.unused_seconds) if request.unused_seconds > 0 else contextlib.nullcontext():
+            num_copied = await self.puller.copy(FETCH, source.control, keys, seconds, request.namespace, is_current=is_current)
         if num_copied is None:
             raise PeerUnavailableError(f"{source.address} has evicted the blocks", why=f"not all {len(keys)} are still cached")
         return num_copied
+
+    @contextlib.contextmanager
+    def _keeping_age(self, keys: Sequence[BlockKey], unused_seconds: float) -> Iterator[None]:
+        """Keep a pull from making a prefix look newer than it is, which would favor it in the next migration of a rollout."""
+        store = self.state.generation.store
+        used_at = self.state.clock.now() - unused_seconds
+        num_recent = store.ask(lambda pool, _: idle.count_recent(pool, keys, used_at))
+        yield
+        if store is self.state.store_or_none:
+            store.ask(lambda pool, _: pool.backdate(keys[num_recent:], used_at))
 
     def _make_room(self, request: FetchBlocks) -> None:
         """Evict the blocks that the request may replace, until it fits.
@@ -225,6 +236,10 @@ class Fetcher:
         """
         store = self.state.generation.store
         num_missing = len(request.keys) - store.count_prefix(request.keys)
+        tenant = get_tenant(request.namespace)
+        # The allocation would enforce the quota by evicting the tenant's blocks, however recent they are.
+        if not request.spare_only and num_missing and store.allocator.quotas.count_excess(tenant, num_missing):
+            raise OutOfBlocksError(f"{self.state.address} has no spare capacity", why="the tenant has reached its quota")
         counts = store.counts()
         more = num_missing - (counts.free - counts.cached)
         evict = idle.evict_idle if request.spare_only else partial(idle.evict_unused, seconds=request.unused_seconds)

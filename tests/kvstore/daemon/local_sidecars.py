@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path as FilePath
 
 import numpy as np
@@ -16,13 +17,14 @@ from tests.support.daemons import LocalStore, Worker, directory_server
 
 
 @contextlib.asynccontextmanager
-async def daemons(folder: FilePath, *names: str) -> AsyncIterator[tuple[EmbeddedDirectory, list[LocalStore]]]:
+async def daemons(folder: FilePath, *names: str, **settings: object) -> AsyncIterator[tuple[EmbeddedDirectory, list[LocalStore]]]:
     """Daemons in this process, whose books are checked at the end."""
     socket = folder / "directory.sock"
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         found = []
         for name in names:
             daemon = LocalStore(name, folder, f"unix:{socket}", PathPolicy.AUTO, 64 << 10)
+            daemon._config = replace(daemon._config, **settings)
             await daemon.start()
             stack.push_async_callback(daemon.close)
             found.append(daemon)

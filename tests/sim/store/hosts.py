@@ -10,6 +10,7 @@ from dataclasses import replace
 import kvferry
 from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
+from kvferry.control import HAND_OVER_SECONDS
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.types import DiskWrite, Eviction
 from tests.sim.loop import Life
@@ -61,7 +62,7 @@ class Host:
         """Stop the sidecar as SIGTERM does, and return whether it exited within the time that its supervisor allows."""
         process = self.process
         self._stop.set()
-        await asyncio.wait([self._serving], timeout=10.0)
+        await asyncio.wait([self._serving], timeout=HAND_OVER_SECONDS + 10.0)
         process.kill()
         return self._serving.done()
 

@@ -38,7 +38,6 @@ async def test_rolling_restart_by_sigterm_keeps_the_cached_tokens(tmp_path):
     transfer = read_handoff_recipe(directory, "kv_both", store_bytes="256MiB")
     loop = asyncio.get_running_loop()
     async with contextlib.AsyncExitStack() as stack:
-        router = await stack.enter_async_context(router_process([], [], extra=read_router_flags(directory)))
         running = [await stack.enter_async_context(contextlib.AsyncExitStack()) for _ in range(NUM_INSTANCES)]
         ports = [free_port() for _ in running]
 
@@ -64,6 +63,7 @@ async def test_rolling_restart_by_sigterm_keeps_the_cached_tokens(tmp_path):
 
         urls = [await start(number, "first") for number in range(NUM_INSTANCES)]
         await ready(urls)
+        router = await stack.enter_async_context(router_process([], [], extra=read_router_flags(directory)))
         await wait_until_listed(router.base_url, NUM_INSTANCES, has_stores=True)
         send = partial(complete, str(router.base_url).rstrip("/"))
         restarts = [partial(restart_from_thread, number) for number in range(NUM_INSTANCES)]

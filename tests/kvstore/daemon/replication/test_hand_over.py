@@ -7,8 +7,13 @@ import signal
 import numpy as np
 import pytest
 
-from kvferry.keys import BlockKey
+from kvferry.config.choices import Quota
+from kvferry.control import Acquire
+from kvferry.errors import PeerUnavailableError
+from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.node import NodeState
+from kvferry.proto.codec import api
 from kvferry.types import OwnerId
 from kvferry.workers.session.hand_over import hand_over_stores
 from tests.kvstore.daemon.local_sidecars import daemons, store
@@ -32,8 +37,8 @@ async def fill(daemon, worker, name, share=1.0):
 
 
 @contextlib.asynccontextmanager
-async def fleet(folder, *names):
-    async with daemons(folder, *names) as (directory, sidecars), contextlib.AsyncExitStack() as stack:
+async def fleet(folder, *names, **settings):
+    async with daemons(folder, *names, **settings) as (directory, sidecars), contextlib.AsyncExitStack() as stack:
         workers = [await stack.enter_async_context(Worker(each.socket_dir, worker_info())) for each in sidecars]
         await workers_listed(folder, len(names))
         yield directory, sidecars, workers
@@ -65,6 +70,13 @@ async def test_sigterm_hands_the_store_over(processes):
     assert "Traceback" not in old.log.read_text() + new.log.read_text()
 
 
+async def test_sigint_stops_without_a_hand_over(processes):
+    old, _, target, _ = processes
+    old.process.send_signal(signal.SIGINT)
+    assert await asyncio.to_thread(old.process.wait, 30) == 0
+    assert (await target.acquire(OwnerId("a"), 4, make_keys("one"))).cached_blocks == 0
+
+
 async def test_second_signal_ends_a_hand_over_to_a_frozen_peer(processes):
     old, new, _, _ = processes
     new.process.send_signal(signal.SIGSTOP)
@@ -86,7 +98,7 @@ async def test_hand_over_ends_at_its_deadline(tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.migration._request_pull", hang)
     async with fleet(tmp_path, "old", "new") as (_, (old, new), (source, _)):
         await store(source, "one", make_keys("one"), seed=1)
-        await asyncio.wait_for(old.close(), 15)
+        await asyncio.wait_for(hand_over_stores([old.socket_dir], asyncio.sleep(0)), 15)
         assert count_cached(new, make_keys("one")) == 0
 
 
@@ -138,3 +150,42 @@ async def test_engines_that_stop_together_both_hand_over_to_the_one_that_stays(t
         await store(second, "b", make_keys("b"), seed=2)
         await asyncio.gather(*(hand_over_stores([each.socket_dir], asyncio.sleep(0)) for each in (a, b)))
         assert [count_cached(stays, make_keys(name)) for name in "ab"] == [4, 4]
+
+
+async def test_prefix_keeps_its_age_for_the_next_stop_of_a_rollout(tmp_path):
+    async with fleet(tmp_path, "a", "b", "c") as (_, (a, b, c), (first, second, third)):
+        await store(first, "cold", make_keys("cold"), seed=1)
+        await asyncio.sleep(3)
+        theirs = await fill(c, third, "theirs")
+        await store(second, "hot", make_keys("hot"), seed=2)
+        await hand_over_stores([a.socket_dir], asyncio.sleep(0))
+        assert count_cached(b, make_keys("cold")) == 4
+        await hand_over_stores([b.socket_dir], asyncio.sleep(0))
+        assert (count_cached(c, make_keys("hot")), count_cached(c, make_keys("cold"))) == (4, 0)
+        assert [count_cached(c, keys) for keys in theirs[1:]] == [4] * (len(theirs) - 1)
+
+
+async def test_hand_over_evicts_nothing_to_keep_a_tenants_quota(tmp_path):
+    async with fleet(tmp_path, "old", "new", quota=(Quota.parse("acme=10%"),)) as (_, (old, new), workers):
+        for name, worker in zip(("older", "newer"), workers, strict=True):
+            keys = tuple(make_keys(name))
+            acquired = await worker.call(api.ACQUIRE, Acquire(OwnerId(name), keys, len(keys), namespace=Namespace("acme")))
+            await worker.seal(OwnerId(name), acquired.blocks, keys)
+            await worker.release(OwnerId(name))
+        assert new.node.state.generation.store.allocator.quotas.limits == {"acme": 4}
+        await hand_over_stores([old.socket_dir], asyncio.sleep(0))
+        assert (count_cached(new, make_keys("newer")), count_cached(new, make_keys("older"))) == (4, 0)
+
+
+async def test_hand_over_is_tried_again_after_an_outage_of_the_directory(tmp_path, monkeypatch):
+    async def fail(*_):
+        raise PeerUnavailableError("the router is restarting")
+
+    async with fleet(tmp_path, "old", "new") as (_, (old, new), (source, _)):
+        await store(source, "one", make_keys("one"), seed=1)
+        with monkeypatch.context() as outage:
+            outage.setattr(GrpcDirectory, "nodes", fail)
+            await hand_over_stores([old.socket_dir], asyncio.sleep(0))
+        assert count_cached(new, make_keys("one")) == 0
+        await hand_over_stores([old.socket_dir], asyncio.sleep(0))
+        assert count_cached(new, make_keys("one")) == 4
