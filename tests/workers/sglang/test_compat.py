@@ -39,6 +39,7 @@ OWNERS = {
     ("compat/prefetch_queue",): ["prefetch_queue"],
     ("compat/rendering",): ["rendering"],
     ("compat/reports", "compat/resume", "resume/"): ["failover"],
+    ("compat/shutdown",): ["moves_at_shutdown"],
     ("request/versions",): ["weight_status"],
     ("compat/weight_copies",): ["weight_copies"],
     ("compat/withdrawal",): ["withdrawal"],
