@@ -11,7 +11,7 @@ heads of a layer, instead of whole blocks. A *direct path* goes from GPU to GPU,
 test pattern.
 
 ``messages`` defines what ranks and sidecars send each other over a ``channel``, which a sidecar's ``loop`` reads ahead of its
-other work. ``kinds`` has the rules that differ between vLLM and kvferry's Python client.
+other work.
 
 Each side has a state machine without I/O: ``offers`` matches requests with a prefill rank's offers, after ``reading`` has located
 the requested pages and ``sources`` has chosen how to read them. ``fills`` tracks a decode rank's grants. The ``driver`` executes

@@ -56,7 +56,6 @@ def make_pattern_offer(
         probe.weight_version,
         has_all_tokens=True,
         keep_seconds=max(1.0, probe.seconds),
-        num_readers=int(probe.kind is m.Kind.CLIENT),
     )
     return offer, m.Pages(key, 0, count, m.PageState.ON_DEMAND), m.Resident(key, 0, (spare,) * count, ((spare,),) * group)
 

@@ -41,22 +41,6 @@ class Message(Struct, frozen=True, omit_defaults=True, tag_field="t"):
 # --- Messages between sidecars ---
 
 
-class Kind(IntEnum):
-    """Whether a hand-off is between vLLM engines or between users of the Python ``Client``. :mod:`.kinds` has the rules."""
-
-    VLLM = 0
-    """A hand-off between vLLM engines.
-
-    Both sides send a digest, which must match to show that they mean the same KV. Each decode rank's request states how many
-    ranks will read that KV.
-    """
-    CLIENT = 1
-    """Between two users of the Python ``Client``, such as SGLang.
-
-    Each hand-off name is used only once, and the sender states how many decode ranks will read the KV.
-    """
-
-
 class Loan(Struct, frozen=True, omit_defaults=True):
     """Lets a decode rank read the KV of tokens [first, end) from ``blocks`` of the prefill rank's cache, by NIXL.
 
@@ -104,14 +88,6 @@ class BaseRequest(Message, frozen=True):
     rank: Count = 0
     dp_rank: Count = 0
     seconds: Seconds = 30.0
-
-    @property
-    def kind(self) -> Kind:
-        """Whether the request is from vLLM or from kvferry's Python ``Client``.
-
-        It is inferred from ``local_rank``, which vLLM leaves unset.
-        """
-        return Kind.VLLM if self.local_rank is None else Kind.CLIENT
 
     def derive(self, action: type[_R], **fields: Any) -> _R:
         """Return a request of another type, with ``fields`` and otherwise the values that both types have."""
@@ -336,7 +312,10 @@ class Offer(Message, frozen=True, tag=11):
         lengths: The number of blocks in each KV cache group.
         has_all_tokens: Whether the blocks are one list that starts at token 0. Decode ranks with another block size need that.
         keep_seconds: How long the computed KV is kept for decode ranks, unless they ask for more time. 0 means indefinitely.
-        num_readers: How many decode ranks will read the KV. Only a Python ``Client`` sets it; in vLLM, each request states it.
+        num_readers: How many decode ranks will read the KV. With 0, each request states that, and which of them it is from.
+        has_unique_name: Whether a later offer of this name is refused, once the name has ended.
+        needs_equal_blocks: Whether a request must have the same block size and number of blocks.
+        wants_reports: Whether :class:`Released` carries the statistics of the transfers.
         is_reusable: Whether a request that arrives after the hand-off has succeeded may wait for the next offer of this name.
         is_repeat: Whether the engine has offered this prompt before, and has preempted its prefill since.
         needs_pieces: Whether requests must list parts of blocks (``Send.pieces``) instead of whole blocks. GPU-to-GPU requests
@@ -356,6 +335,9 @@ class Offer(Message, frozen=True, tag=11):
     num_tokens: int = 0
     keep_seconds: Seconds = 0.0
     num_readers: Count = 0
+    has_unique_name: bool = False
+    needs_equal_blocks: bool = False
+    wants_reports: bool = False
     is_reusable: bool = False
     is_repeat: bool = False
     needs_pieces: bool = False
@@ -363,13 +345,9 @@ class Offer(Message, frozen=True, tag=11):
     detail: str = ""
     awaits_metadata: bool = False
 
-    @property
-    def kind(self) -> Kind:
-        """Whether the KV's sender is vLLM or kvferry's Python ``Client``.
-
-        It is inferred from ``num_readers``, which only a ``Client`` sets.
-        """
-        return Kind.CLIENT if self.num_readers else Kind.VLLM
+    def count_readers(self, request: KvRequest) -> int:
+        """Return how many decode ranks must receive the KV before the prefill rank may free it."""
+        return self.num_readers or max(1, request.num_readers)
 
 
 class PageState(IntEnum):
@@ -451,7 +429,6 @@ class WithdrawName(Message, frozen=True, tag=16):
     """
 
     name: RequestId
-    kind: Kind = Kind.CLIENT
 
 
 class Expect(Message, frozen=True, tag=17):

@@ -78,7 +78,7 @@ class Names:
         self._expected.remove(name)
         if name in self._notes:
             return [Expected(name, self._notes.pop(name))]
-        return [Expected(name, error=make_ended_error(name, is_client=True))]
+        return [Expected(name, error=make_ended_error(name))]
 
 
 def _put_bounded(table: dict[RequestId, Any], name: RequestId, value: object) -> None:

@@ -2,7 +2,7 @@
 
 An *offer* is a prompt's KV on one prefill rank. A request for it is served in token order, by one transfer (a *push*) for each
 range of blocks that has become readable. An offer ends when all its decode ranks (*readers*) are served or one fails. The rank
-may free its blocks once no transfer reads them. :mod:`.kinds` has the rules that differ between vLLM and the Python client.
+may free its blocks once no transfer reads them.
 
 This module routes events to the parts in :mod:`.serving`.
 """
@@ -24,10 +24,9 @@ from kvferry.transfer.exchange.direct import (
     make_path_error,
     make_pattern_offer,
 )
-from kvferry.transfer.exchange.kinds import make_receiver_error
 from kvferry.transfer.exchange.messages import Answer
 from kvferry.transfer.exchange.names import Names
-from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.reading import WHERE, make_abort_error
 from kvferry.transfer.exchange.sends import (
     Cancelled,
     Command,
@@ -142,9 +141,9 @@ class OfferTable:
             self._matcher.admit(event.call, request)
             return
         if type(request) is m.Notify:
-            self._matcher.pass_note(request.kind, request.name, request.note)
+            self._matcher.pass_note(request.name, request.note)
         elif type(request) is m.Decline:
-            self._book.decline(request.kind, request.name, "receiver")
+            self._book.decline(request.name, "receiver")
         elif type(request) is m.Renew and (offer := self._book.by_name.get(request.name)) is not None:
             offer.calls.append(event.call)
             self._book.renew(offer)
@@ -181,10 +180,10 @@ class OfferTable:
         if (send := self._requests.by_call.get(event.call)) is not None:
             if send.offer is not None and not send.offer.is_closed:
                 send.offer.is_aborted = True
-            self._book.abandon(send, make_receiver_error(send.request.name))
+            self._book.abandon(send, make_abort_error(send.request.name, "receiver", "exited"))
         elif event.name and (offer := self._book.by_name.get(event.name)) and event.call in offer.calls:
             offer.is_aborted = True
-            self._book.close(offer, make_receiver_error(event.name))
+            self._book.close(offer, make_abort_error(event.name, "receiver", "exited"))
 
     def _expire(self, _: Tick) -> None:
         for send in self._requests.list_overdue():
@@ -210,6 +209,6 @@ _HANDLERS: dict[type, Callable[[OfferTable, Any], object]] = {
     m.Exposed: lambda table, event: table.exposed.update({event.view: event}),
     m.Staged: lambda table, event: table._deliveries.take_staged(event),
     m.Withdraw: lambda table, event: table._book.withdraw(event),
-    m.WithdrawName: lambda table, event: table._book.decline(event.kind, event.name, "sender"),
+    m.WithdrawName: lambda table, event: table._book.decline(event.name, "sender"),
     m.Expect: lambda table, event: table._outbox.commands.extend(table._names.expect(event.name)),
 }

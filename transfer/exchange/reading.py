@@ -20,11 +20,8 @@ from kvferry.handoff import Ticket
 from kvferry.transfer.exchange.messages import MAX_BLOCKS, KvRequest, Offer, Send
 from kvferry.types import RequestId
 
-# Decode ranks compare these two causes, so do not reword them.
-_RELEASED = "it was never computed here, or has been released"
-_INTERRUPTED = "its prefill was preempted or aborted"
 # The Python client promises PeerUnavailableError for a peer's abort, so only the message sets it apart from a lost connection.
-_CLIENT_ABORT = re.compile(r"the (sender|receiver) of .* aborted or [a-z ]+|the hand-off .* has ended")
+_ABORT = re.compile(r"the (sender|receiver) of .* aborted or [a-z ]+|the hand-off .* has ended")
 
 WHERE = Where(stage=Stage.HANDOFF)
 
@@ -98,25 +95,19 @@ def make_length_error(group: int, num_sent: int, num_wanted: int) -> LayoutMisma
     return LayoutMismatchError("the cache groups do not match", where=WHERE, why=why)
 
 
-def make_interrupted_error(name: RequestId) -> KvferryError:
-    return make_refusal(name, _INTERRUPTED)
+def make_abort_error(name: RequestId, side: str, alternative: str = "failed") -> KvferryError:
+    """Return the error of a hand-off that its ``side``, the "sender" or the "receiver", has ended."""
+    return PeerUnavailableError(f"the {side} of {name} aborted or {alternative}", where=WHERE)
 
 
-def is_withdrawal(error: Exception) -> bool:
-    """Return whether a vLLM prefill rank has refused KV in one of the ways that it does after its request was aborted."""
-    return isinstance(error, ProtocolError) and error.why in (_RELEASED, _INTERRUPTED)
+def make_ended_error(name: RequestId, hint: str = "") -> KvferryError:
+    why = "it has completed, one side aborted it, or it never began here"
+    return PeerUnavailableError(f"the hand-off {name} has ended", where=WHERE, why=why, hint=hint)
 
 
 def is_peer_abort(error: Exception) -> bool:
-    """Return whether a transfer has ended because the other side aborted its hand-off, for any kind of engine."""
-    return is_withdrawal(error) or (isinstance(error, PeerUnavailableError) and bool(_CLIENT_ABORT.fullmatch(error.what)))
-
-
-def make_ended_error(name: RequestId, *, is_client: bool) -> KvferryError:
-    if not is_client:
-        return make_refusal(name, _RELEASED)
-    why = "it has completed, or one side aborted it"
-    return PeerUnavailableError(f"the hand-off {name} has ended", where=WHERE, why=why, hint="Use a new name for each attempt.")
+    """Return whether a transfer has ended because the other side aborted its hand-off."""
+    return isinstance(error, PeerUnavailableError) and bool(_ABORT.fullmatch(error.what))
 
 
 def _check_ticket(offer: Offer, block_tokens: int, request: Send, ticket: Ticket) -> None:

@@ -18,7 +18,7 @@ from typing import Protocol, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvferry.transfer.exchange.messages import MAX_BLOCKS, Finish, Kind, Send
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, Finish, Send
 from kvferry.workers.handoff.memory import Blocks, Memory, Payload
 
 MAX_CREDITS = 3
@@ -144,7 +144,7 @@ class BlockCredits:
         self._cursors = self._bounds[:-1]  # Each cache group's cursor is its first block that has not been requested.
         # The receiver requests KV in batches, each with a list of destination blocks. Between Python clients, that list starts at
         # the batch's first block instead of the prompt's. That needs equal block sizes, which they always have.
-        self._is_relative = request.kind is Kind.CLIENT
+        self._is_relative = request.local_rank is not None
         self._number = 0
         self._end = len(blocks)  # Only a head ends earlier.
 

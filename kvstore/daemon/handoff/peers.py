@@ -31,7 +31,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.handoff import encode_pool
 from kvferry.transfer.exchange.channel import Channel, Watchdog, encode_frames
-from kvferry.transfer.exchange.messages import Answer, Call, Cancel, Decline, Kind, Ping, Reply, Request, Send, Watch
+from kvferry.transfer.exchange.messages import Answer, Call, Cancel, Decline, Ping, Reply, Request, Send, Watch
 from kvferry.transfer.exchange.records import seal_record
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.protocol.authentication import Cipher, authenticate_server
@@ -206,7 +206,7 @@ class Peers:
             with suppress(KvferryError, ValueError):  # A client may have chosen a name that is not valid Unicode.
                 await self.call_rpc(address, api.DECLINE, request.name, _CONNECT_SECONDS)
 
-        if type(request) is Decline and request.kind is Kind.VLLM:
+        if type(request) is Decline and request.local_rank is None:
             self._spawn(decline())
 
     def _cancel(self, peer: _Peer, number: int) -> None:

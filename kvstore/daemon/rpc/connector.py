@@ -33,7 +33,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Answer, AwaitStart, Decline, Reply, Request, Send, Timings, Watch
-from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.reading import WHERE, is_peer_abort
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.types import RequestId, Role
@@ -297,6 +297,10 @@ class ConnectorService:
         try:
             done, _ = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
+        except PeerUnavailableError as error:
+            if is_peer_abort(error):  # The status UNAVAILABLE would tell the caller that this sidecar is down.
+                raise StaleGrantError(error.what, where=WHERE, why=error.why) from error
+            raise
         finally:
             for each in calls:
                 each.cancel()

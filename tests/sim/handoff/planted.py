@@ -9,13 +9,14 @@ from unittest import mock
 
 from msgspec import structs
 
-from kvferry.transfer.exchange import fills, kinds, reading
+from kvferry.transfer.exchange import fills, reading
 from kvferry.transfer.exchange.driver import Exchange
 from kvferry.transfer.exchange.fills import FillState, FillTable
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Answer, Resident
 from kvferry.transfer.exchange.names import Names
 from kvferry.transfer.exchange.pages import PageTable
+from kvferry.transfer.exchange.serving import matching
 from kvferry.transfer.exchange.serving.reporting import Reporter
 from kvferry.transfer.exchange.serving.suppliers import BlockSupplier
 from kvferry.transfer.exchange.serving.watches import Watches
@@ -105,7 +106,7 @@ def credit_without_promise(original, plan, _, *limits):
     return original(plan, None, *limits)
 
 
-@_replaces(kinds, "find_mismatch", "wrong KV")
+@_replaces(matching, "find_mismatch", "wrong KV")
 def no_digest_check(*_):
     return None
 

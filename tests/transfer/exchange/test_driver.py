@@ -19,7 +19,7 @@ class Sidecar:
         self._plane = mock.Mock(record=lambda _: self.events.append("record"))
         rank = mock.Mock(send=self.events.extend, is_revoked=lambda _: False)
         self.exchange = Exchange(TICKET.target, LAYOUT, 0, self._plane, rank)
-        self.exchange.receive([m.Offer(1, "r", (1,), num_readers=int(is_client)), m.Pages(1, 0, 1, m.PageState.READY, (0,))])
+        self.exchange.receive([m.Offer(1, "r", (1,), wants_reports=is_client), m.Pages(1, 0, 1, m.PageState.READY, (0,))])
         request = m.Send("r", local_rank=0 if is_client else None, num_blocks=1)
         self.exchange.submit(request, make_ticket("r"), self._reply)
 

@@ -14,11 +14,10 @@ from kvferry.errors import (
 )
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.kinds import POLICIES
-from kvferry.transfer.exchange.messages import Answer, Kind
+from kvferry.transfer.exchange.messages import Answer
 from kvferry.transfer.exchange.names import Names
 from kvferry.transfer.exchange.pages import PageTable
-from kvferry.transfer.exchange.reading import WHERE, Run, make_interrupted_error, make_refusal
+from kvferry.transfer.exchange.reading import WHERE, Run, make_abort_error, make_ended_error, make_refusal
 from kvferry.transfer.exchange.sends import (
     SendEvent,
     SendState,
@@ -63,10 +62,10 @@ class OfferBook:
         is_repeated = not is_probe and terms.key in self.by_key
         if is_repeated or not terms.lengths or num_blocks > m.MAX_BLOCKS:
             raise ProtocolError("the rank sent an invalid offer", where=WHERE)
-        policy = POLICIES[terms.kind]
-        offer = OfferRecord(terms, policy, PageTable(num_blocks, self._layout.block_tokens), is_probe)
-        if not self._names.admit(terms.name, is_unique=policy.has_unique_names, is_repeat=terms.is_repeat):
-            self._outbox.notify_rank(offer, m.Released(terms.key, error=policy.explain_end(terms.name)))
+        offer = OfferRecord(terms, PageTable(num_blocks, self._layout.block_tokens), is_probe)
+        if not self._names.admit(terms.name, is_unique=terms.has_unique_name, is_repeat=terms.is_repeat):
+            error = make_ended_error(terms.name, "Use a new name for each attempt.")
+            self._outbox.notify_rank(offer, m.Released(terms.key, error=error))
             return None
         if (previous := self.by_name.get(terms.name)) is not None:
             self.close(previous, make_refusal(terms.name, "another request has reused its transfer ID"))
@@ -130,16 +129,15 @@ class OfferBook:
             self._names.keep_cause(offer.terms.name, error)
         self.close(offer, error, may_return=event.may_return)
 
-    def decline(self, kind: Kind, name: RequestId, side: str) -> None:
+    def decline(self, name: RequestId, side: str) -> None:
         """Cancel the hand-off ``name`` and fail the requests for it, even if the rank has not offered it yet."""
-        policy = POLICIES[kind]
         if (offer := self.by_name.get(name)) is not None:
             offer.is_aborted = True
-            self.close(offer, policy.explain_decline(name, side))
-        elif policy.has_unique_names or not self._names.has_ended(name):
+            self.close(offer, make_abort_error(name, side))
+        elif not self._names.has_ended(name):
             self._outbox.commands += self._names.end(name, blocks_offers=True)
         for send in self._requests.list_waiting(name):
-            self._requests.fail(send, policy.explain_end(name))
+            self._requests.fail(send, make_ended_error(name))
 
     def reject(self, send: CallRecord[Any], offer: OfferRecord, error: KvferryError) -> None:
         """Fail a hand-off because a request does not match its KV, for example in its block count.
@@ -157,7 +155,7 @@ class OfferBook:
         if send.offer is not None:
             self.close(send.offer, error)
         elif not isinstance(send.request, m.AwaitStart):
-            self.decline(send.request.kind, send.request.name, "receiver")
+            self.decline(send.request.name, "receiver")
 
     def fail_path(self, send: SendRecord, offer: OfferRecord, error: KvferryError) -> None:
         """Fail a GPU-to-GPU request but keep a prompt's KV, so that the decode rank can retry on another path."""
@@ -186,10 +184,10 @@ class OfferBook:
         del self.by_name[name]
         ends_name = offer.has_readers if may_return else error is not None or not offer.terms.is_reusable
         if ends_name:
-            self._outbox.commands += self._names.end(name, blocks_offers=offer.policy.has_unique_names)
+            self._outbox.commands += self._names.end(name, blocks_offers=offer.terms.has_unique_name)
         if offer.sends or name in self._requests.waiting:
             for send in [*offer.sends.values(), *self._requests.list_waiting(name)]:
-                self._requests.fail(send, error or offer.policy.explain_end(name))
+                self._requests.fail(send, error or make_ended_error(name))
         self.release_if_idle(offer)
 
     def release_if_idle(self, offer: OfferRecord) -> None:
@@ -214,5 +212,5 @@ class OfferBook:
 
 def _explain_withdrawal(offer: OfferRecord, withdrawal: m.Withdraw) -> KvferryError:
     if withdrawal.may_return:
-        return make_interrupted_error(offer.terms.name)
-    return offer.policy.explain_end(offer.terms.name)
+        return make_abort_error(offer.terms.name, "sender", "was preempted")
+    return make_ended_error(offer.terms.name)

@@ -18,7 +18,7 @@ from kvferry.transfer.exchange.direct import (
     is_path_failure,
 )
 from kvferry.transfer.exchange.messages import Answer, PageState
-from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.reading import WHERE, make_abort_error
 from kvferry.transfer.exchange.sends import (
     PushEnded,
     SendState,
@@ -170,7 +170,7 @@ class Deliveries:
         if isinstance(error, StaleGrantError):
             # The receiver has revoked its grant to cancel the hand-off, although its Cancel message has not arrived yet.
             offer.is_aborted = True
-            self._book.close(offer, offer.policy.explain_stale_grant(offer.terms.name, error))
+            self._book.close(offer, make_abort_error(offer.terms.name, "receiver", "exited"))
         elif is_direct and is_path_failure(error):
             self._book.fail_path(send, offer, error)
         elif not is_direct and send.source is PageState.ON_DEVICE and not isinstance(error, CancelledByCallerError):
@@ -186,7 +186,7 @@ class Deliveries:
         if offer.is_closed:
             return
         in_use = [run for other in offer.sends.values() for run in other.runs]
-        for first in offer.pages.take_drained(offer.policy.count_readers(offer.terms, send.request), in_use):
+        for first in offer.pages.take_drained(offer.terms.count_readers(send.request), in_use):
             self._outbox.notify_rank(offer, m.Drained(offer.terms.key, first))
 
     def _confirm(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
@@ -194,12 +194,12 @@ class Deliveries:
         request = send.request
         terms = offer.terms
         num_blocks = count_blocks(ticket)
-        share = find_share(request, num_blocks, offer.policy.count_readers(terms, request))
+        share = find_share(request, num_blocks, terms.count_readers(request))
         lacks_metadata = terms.awaits_metadata and not offer.metadata
         if lacks_metadata and (offer.served + share).is_whole:
             return
         report = self._reporter.sum_request(send, offer, ticket)
-        if offer.policy.returns_reports:
+        if terms.wants_reports:
             offer.reports.append(report)
         is_last = not request.view and request.first_block + num_blocks >= request.num_blocks
         verified = self._exposed.get(request.view) if request.is_probe else None

@@ -5,17 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.errors import (
-    KvferryError,
-    OverloadedError,
-)
+from kvferry.common.protocol.digest import find_mismatch
+from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError, OverloadedError, ProtocolError
 from kvferry.handoff import Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.kinds import POLICIES
-from kvferry.transfer.exchange.messages import Answer, Kind, PageState
+from kvferry.transfer.exchange.messages import Answer, PageState
 from kvferry.transfer.exchange.names import Names
-from kvferry.transfer.exchange.reading import WHERE, locate, make_refusal
+from kvferry.transfer.exchange.reading import WHERE, locate, make_ended_error, make_refusal
 from kvferry.transfer.exchange.sends import (
     FeedPush,
     SendState,
@@ -27,8 +24,6 @@ from kvferry.transfer.exchange.serving.records import CallRecord, OfferRecord, O
 from kvferry.transfer.exchange.serving.requests import MAX_REQUESTS, OpenRequests
 from kvferry.transfer.exchange.serving.watches import Watches
 from kvferry.types import DevicePath, RequestId
-
-_NOTHING_CACHED = ((), ((0, 0),))
 
 
 class Matcher:
@@ -60,12 +55,12 @@ class Matcher:
         """Match a request with its offer, queue it until the prefill starts, or refuse it."""
         name = request.name
         if (offer := self._book.by_name.get(name)) is None:
-            self.pass_note(request.kind, name, request.note)
+            self.pass_note(name, request.note)
         if len(self._requests.by_call) >= MAX_REQUESTS:
             what = f"{MAX_REQUESTS} hand-off requests are in flight"
-            self._requests.refuse(call, request, OverloadedError(what, where=WHERE, hint="Retry later."))
+            self._outbox.respond(call, Answer(error=OverloadedError(what, where=WHERE, hint="Retry later.")))
         elif offer is None and (not request.early or self._names.has_ended(name)):
-            self._requests.refuse(call, request, POLICIES[request.kind].explain_end(name, self._names.get_cause(name)))
+            self._outbox.respond(call, Answer(error=self._names.get_cause(name) or make_ended_error(name)))
         else:
             send = self._requests.add(call, request, ticket)
             if offer is None:
@@ -73,9 +68,9 @@ class Matcher:
             else:
                 self._match(send, offer)
 
-    def pass_note(self, kind: Kind, name: RequestId, note: bytes) -> None:
+    def pass_note(self, name: RequestId, note: bytes) -> None:
         """Keep a decode rank's note for a prefill rank that has not made its offer yet."""
-        if POLICIES[kind].has_notes and name not in self._book.by_name:
+        if name not in self._book.by_name:
             self._outbox.commands += self._names.add_note(name, note)
 
     def add_offer(self, terms: m.Offer, *, is_probe: bool = False) -> OfferRecord | None:
@@ -114,10 +109,10 @@ class Matcher:
             return
         if self._exposed:
             self._announce_path(send.request, offer)
-        if offer.policy.has_cached_prefix and send.reading.cached not in _NOTHING_CACHED:
+        if any(first < end for first, end in send.reading.cached):
             self._skip_cached(send, offer)
         self._advance(send, offer)
-        if ticket is not None and len(offer.sends) > 1 and offer.policy.has_cached_prefix:
+        if ticket is not None and len(offer.sends) > 1 and not offer.terms.num_readers:
             self._watches.note_credit(send, offer, ticket)
 
     def _announce_path(self, request: m.KvRequest, offer: OfferRecord) -> None:
@@ -139,14 +134,14 @@ class Matcher:
             offer.requested.add((request.reader, request.number))
             send.cursor = ticket.grant.cached_tokens
             if request.view:
-                offer.policy.require_same_kv(terms, request, ours, request.block_tokens, wants_kv=True)
+                _require_same_kv(terms, request, ours, request.block_tokens)
                 return
             if request.is_redundant or _is_other_stage(self._layout, ticket.layout):
                 send.cursor = ticket.grant.tokens  # This rank has nothing to send.
                 offer.pages.mark_served([] if request.number else [(0, sum(terms.lengths) * ours)])
                 return
         theirs = ticket.layout.block_tokens if ticket else request.block_tokens or ours
-        offer.policy.require_same_kv(terms, request, ours, theirs, wants_kv=ticket is not None)
+        _require_same_kv(terms, request, ours, theirs)
         send.reading = locate(terms, ours, request, ticket)
 
     def _skip_cached(self, send: CallRecord[Any], offer: OfferRecord) -> None:
@@ -163,13 +158,35 @@ class Matcher:
             self._watches.promise(send, offer)
         elif isinstance(send.request, m.Finish) and offer.pages.is_promised:
             self._requests.finish(send, Answer(metadata=offer.metadata))
-            self._book.count_served(offer, Share(1, offer.policy.count_readers(offer.terms, send.request)))
+            self._book.count_served(offer, Share(1, offer.terms.count_readers(send.request)))
 
 
 def _find_intrusion(offer: OfferRecord, request: m.Send) -> KvferryError | None:
-    if POLICIES[request.kind] is not offer.policy:
-        return make_refusal(offer.terms.name, "one side is vLLM and the other is not")
-    return offer.policy.find_intrusion(offer.terms, request, offer.requested)
+    """Return why the KV is not for the decode rank that requests it, as far as requests say which reader they are from."""
+    terms = offer.terms
+    if terms.num_readers:
+        return None
+    if request.reader >= terms.count_readers(request):
+        hint = "The router must forward kv_transfer_params unchanged."
+        return make_refusal(terms.name, "the requested KV heads belong to another rank", hint)
+    is_repeated = (request.reader, request.number) in offer.requested
+    return make_refusal(terms.name, "another engine has requested it") if is_repeated else None
+
+
+def _require_same_kv(terms: m.Offer, request: m.KvRequest, ours: int, theirs: int) -> None:
+    """Raise KvferryError if a request is for other KV. ``ours`` and ``theirs`` are the two ranks' block sizes in tokens."""
+    if (type(request) is m.Send or request.digest) and (mismatch := find_mismatch(terms.digest, request.digest)):
+        raise make_refusal(terms.name, mismatch.why, mismatch.hint)
+    fields: list[tuple[type[KvferryError], str, object, object]] = [
+        (FingerprintMismatchError, "weight_version", terms.weight_version, request.weight_version)
+    ]
+    if terms.needs_equal_blocks:
+        fields.append((LayoutMismatchError, "block_tokens", ours, theirs))
+        fields.append((ProtocolError, "num_blocks", terms.lengths[0], request.num_blocks))
+    for error, field, sent, wanted in fields:
+        if sent != wanted:
+            why = f"{field}: {sent!r} on the sender, {wanted!r} on the receiver"
+            raise error(f"cannot hand off {terms.name}", where=WHERE, why=why, field=field)
 
 
 def _is_other_stage(ours: Layout, theirs: Layout) -> bool:

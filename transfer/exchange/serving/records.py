@@ -12,7 +12,6 @@ from kvferry.errors import (
 )
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.kinds import Policy
 from kvferry.transfer.exchange.messages import Answer, PageState
 from kvferry.transfer.exchange.pages import PageTable
 from kvferry.transfer.exchange.reading import Reading, Run
@@ -46,7 +45,6 @@ class OfferRecord(Struct, eq=False):
     """
 
     terms: m.Offer
-    policy: Policy
     pages: PageTable
     is_probe: bool = False
     sends: dict[int, CallRecord[Any]] = field(default_factory=dict)

@@ -8,12 +8,9 @@ from typing import Any
 from kvferry.errors import (
     InternalError,
     KvferryError,
-    ProtocolError,
-    StaleGrantError,
 )
 from kvferry.handoff import Ticket
-from kvferry.transfer.exchange.messages import Answer, AwaitStart, OfferRequest, Send
-from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.messages import Answer, OfferRequest, Send
 from kvferry.transfer.exchange.sends import (
     TRANSITIONS,
     AbortPush,
@@ -88,14 +85,7 @@ class OpenRequests:
             self._outbox.commands.append(AbortPush(send.call, error))
         elif send.state is SendState.GONE:
             self._unstage(send)
-            self.refuse(send.call, send.request, error)
-
-    def refuse(self, call: int, request: OfferRequest, error: KvferryError) -> None:
-        # Never answer the router's AwaitStart RPC with ProtocolError, because the router would conclude that the engine does not
-        # support that RPC. Send the same message as StaleGrantError instead.
-        if isinstance(request, AwaitStart) and isinstance(error, ProtocolError):
-            error = StaleGrantError(error.what, where=WHERE, why=error.why)
-        self._outbox.respond(call, Answer(error=error))
+            self._outbox.respond(send.call, Answer(error=error))
 
     def apply(self, send: CallRecord[Any], event: SendEvent) -> None:
         """Move a request to its next state. Raises InternalError if the event is not valid in the current one."""

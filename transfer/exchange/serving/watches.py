@@ -30,7 +30,7 @@ class Watches:
         if not request.num_blocks and offer.pages.end_token > sum(send.promised):
             send.promised = (offer.pages.end_token,)
             self._outbox.respond(send.call, Answer(promised=send.promised))
-        if send.reading.missing and offer.policy.has_cached_prefix:
+        if send.reading.missing and not offer.terms.num_readers:  # Only then do the requests say which reader they are from.
             limit = limit_promise(offer.pages, send.reading.missing, size, send.promised, send.credited)
             if limit is not None and limit != promised:
                 promised = limit

@@ -22,12 +22,12 @@ from msgspec.structs import replace
 
 from kvferry.common import tracing
 from kvferry.control import Piece
-from kvferry.errors import CancelledByCallerError, InvalidRequestError, KvferryError, LayoutMismatchError, PeerUnavailableError
+from kvferry.errors import CancelledByCallerError, InvalidRequestError, KvferryError, LayoutMismatchError
 from kvferry.handoff import HandoffReport
 from kvferry.keys import Namespace
 from kvferry.node import HandoffFormat
 from kvferry.transfer.exchange.messages import MAX_BLOCKS, MAX_NAME, Decline, Notify, Offer, Request, Send, Watch
-from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.reading import WHERE, make_abort_error
 from kvferry.types import RequestId
 from kvferry.workers.client.handoff.direct_cache import BlocksHeldError
 from kvferry.workers.client.handoff.group_loads import GroupCredits, add_lengths
@@ -138,6 +138,9 @@ class PagedCache:
             weight_version=self._get_weight_version(),
             namespace=Namespace(namespace[:MAX_NAME]),
             num_readers=index(num_receivers),
+            has_unique_name=True,
+            needs_equal_blocks=True,
+            wants_reports=True,
         )
         return OutgoingHandoff(self._session, self._tensors, offer, index(num_blocks), timeout, reusable=reusable)
 
@@ -369,7 +372,7 @@ class OutgoingHandoff(_Handoff):
             sender.offer(self._out)
 
     def _stop(self) -> None:
-        error = PeerUnavailableError(f"the sender of {self._out.terms.name} aborted or timed out", where=WHERE)
+        error = make_abort_error(self._out.terms.name, "sender", "timed out")
         self._session.engine.sender.withdraw(self._out, error)
 
 

@@ -17,7 +17,7 @@ from kvferry.errors import CancelledByCallerError
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
-from kvferry.transfer.exchange.messages import Decline, Kind, Renew, WithdrawName
+from kvferry.transfer.exchange.messages import Decline, Renew, WithdrawName
 from kvferry.types import Role
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.handoff.link import Link
@@ -188,7 +188,7 @@ class TransferAgent(Runtime):
         """
         link = super()._connect(attachment)
         if unread := self._offers.list_unread():
-            link.send([WithdrawName(name, Kind.VLLM) for name in unread])
+            link.send([WithdrawName(name) for name in unread])
         return link
 
     async def _get_load(self, _: Empty, __: rpc.Call) -> WorkerLoad:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from kvferry.errors import KvferryError, ProtocolError
 from kvferry.transfer.exchange.messages import Finish, Offer, Pages, PageState
-from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.reading import WHERE, is_peer_abort
 from kvferry.types import RequestId
 from kvferry.workers.handoff.credits import Credit
 from kvferry.workers.handoff.engine import HandoffEngine
@@ -66,7 +66,7 @@ def request_checksums(load: Load, seconds: float, on_end: Callable[[Incoming], N
 
 def explain_missing_checksums(error: KvferryError | None) -> KvferryError:
     """Return the error of a load whose request for checksums has failed with ``error``, or returned none."""
-    if error is not None and not isinstance(error, ProtocolError):
+    if error is not None and not (isinstance(error, ProtocolError) or is_peer_abort(error)):
         return error
     return ProtocolError(
         "the prefill instance sent no KV checksums",

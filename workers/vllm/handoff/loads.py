@@ -17,7 +17,7 @@ from kvferry.errors import CancelledByCallerError, KvferryError, LayoutMismatchE
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import Decline, Send
-from kvferry.transfer.exchange.reading import WHERE, is_withdrawal
+from kvferry.transfer.exchange.reading import WHERE, is_peer_abort
 from kvferry.types import RequestId
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
@@ -327,7 +327,7 @@ class Loads:
         """Return how many seconds a failed load waits for its request to be aborted."""
         if loading.is_aborted or loading.is_preempted:
             return 0.0
-        if is_withdrawal(error):
+        if is_peer_abort(error):
             return _ABORT_GRACE_SECONDS
         is_peer_gone = isinstance(error, PeerUnavailableError | CancelledByCallerError) and self._runtime.has_sidecar()
         return _CRASH_GRACE_SECONDS if is_peer_gone and loading.load.source.early else 0.0

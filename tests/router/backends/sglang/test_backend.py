@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from kvferry.transfer.exchange.kinds import make_receiver_error
+from kvferry.transfer.exchange.reading import make_abort_error
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.sglang import serve_pair
 
@@ -108,7 +108,7 @@ async def test_abort_on_the_decode_instance_is_not_retried_if_one_side_is_in_a_l
         decode.num_failures = 1
         decode.cause = "Aborted by AbortReq."
         prefill.num_failures = 1
-        prefill.cause = str(make_receiver_error("7"))
+        prefill.cause = str(make_abort_error("7", "receiver", "exited"))
         (prefill if slow_side == "prefill" else decode).seconds = 0.15
         response = await cluster.http.post(path, json={"stream": stream})
         assert "aborted" in response.text.lower()

@@ -19,7 +19,7 @@ from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.exchange.messages import Answer, Decline
-from kvferry.transfer.exchange.reading import make_ended_error, make_refusal
+from kvferry.transfer.exchange.reading import make_abort_error, make_ended_error
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.messages.params import Source
@@ -91,8 +91,8 @@ async def test_failed_kv_load_keeps_its_blocks_while_a_frozen_sidecar_could_stil
     ("error", "is_early"),
     [
         (PeerUnavailableError("the engine has died"), True),
-        (make_refusal(R, "its prefill was preempted or aborted"), True),
-        (make_ended_error(R, is_client=False), False),
+        (make_abort_error(R, "sender", "was preempted"), True),
+        (make_ended_error(R), False),
     ],
 )
 async def test_decode_delays_recomputing_after_a_prefill_crash_or_abort_so_that_the_router_can_abort_the_request(
