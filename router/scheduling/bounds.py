@@ -1,4 +1,4 @@
-"""Rules out options before they are priced: for lack of room, for an operator's objective, or for a fixed role. Pure."""
+"""Rules out options before they are priced, such as for lack of room, for an operator's objective, or for a fixed role. Pure."""
 
 from __future__ import annotations
 
@@ -57,6 +57,16 @@ def list_needlessly_queued(records: Sequence[Record], forecast: Forecast) -> lis
     max_hit = max(forecast.get_hit_ratio(each) for each in fixed if each.backlog.prefills.busy_until <= latest)
     beyond = [each for each in records if each.instance.role is Role.BOTH and each.backlog.prefills.busy_until > latest]
     return [each for each in beyond if forecast.get_hit_ratio(each) < max_hit + MIN_HIT_RATIO]
+
+
+def strands_responses(sender: Record, forecast: Forecast) -> bool:
+    """Return whether a request that does not stream should not be handed off from this instance to another of its pool.
+
+    An instance that hands off keeps few responses, so it is the cheapest place for the next prompt too. Each of those responses
+    then gains one token per prompt, unless it can move away. Smoother streams are worth that, but this client sees only the end.
+    """
+    decodes = sender.backlog.decodes
+    return not forecast.demand.streams and decodes.num_decodes + decodes.num_foreign > 0 and sender.instance.role.decodes
 
 
 def risks_objective(plan: PrefillPlan, forecast: Forecast, tpot_objective: float) -> bool:

@@ -9,7 +9,13 @@ from typing import NamedTuple
 
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.bounds import list_needlessly_full, list_needlessly_queued, may_bypass_flood, risks_objective
+from kvferry.router.scheduling.bounds import (
+    list_needlessly_full,
+    list_needlessly_queued,
+    may_bypass_flood,
+    risks_objective,
+    strands_responses,
+)
 from kvferry.router.scheduling.cost import Pricing
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
@@ -132,6 +138,7 @@ class LeastCost(PlacementPolicy):
             senders = [each for each in senders if each.record not in queued]
         if options and not self.weights:
             senders = _drop_hopeless(senders, min(options, key=_RANK), decodes, pricing)
+        can_stay_local = any(not each.num_breaches for each in options)
         max_rank = math.inf
         for index, plan in enumerate(sorted(senders, key=pricing.rank_plan)):
             # The second plan is always kept, as a runner-up. Ranks ignore the weights.
@@ -139,6 +146,8 @@ class LeastCost(PlacementPolicy):
                 break
             near = dict.fromkeys(decodes + shortlists.list_near(plan.record))
             receivers = [each for each in near if not (each is plan.record or each.is_isolated or each in full)]
+            if can_stay_local and strands_responses(plan.record, forecast):
+                receivers = [each for each in receivers if not each.instance.role.prefills]
             found = sorted(self._price(plan, receivers, candidates, forecast, pricing), key=_RANK)
             options += found
             if found and not found[0].num_breaches:

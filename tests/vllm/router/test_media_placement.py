@@ -16,7 +16,7 @@ from PIL import Image
 from tests.fakes.screenshots import write_words
 from tests.vllm.support.installed import OTHER_PYTHON, PYTHON
 from tests.vllm.support.llava import tiny_llava
-from tests.vllm.support.paced_pool import PacedPool
+from tests.vllm.support.paced_pool import PacedPool, read_report
 
 pytestmark = [
     pytest.mark.extended,
@@ -29,6 +29,7 @@ FLAGS = "--max-model-len=4096 --max-num-batched-tokens=2048"
 PACE = {"step_seconds": 0.06, "token_seconds": 0.001}  # An image then takes a second.
 NUM_CLIENTS = 8
 NUM_BATCHES = 4
+NUM_CAPTIONS_PER_CLIENT = 5
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -91,6 +92,38 @@ async def test_captions_of_new_linked_images_take_as_long_as_behind_a_balancer(p
     ours = await measure("kvferry", pool.routing())
     theirs = await measure("nginx", pool.balancing())
     assert ours <= 1.1 * theirs
+
+
+async def test_clients_that_ask_for_one_caption_after_another_take_as_few_steps_as_behind_a_balancer(pool, gallery):
+    """A caption that stays on an instance which computes prompts for the other ends late, and its client then runs alone."""
+    rng = Random(0)
+
+    async def count_steps():
+        reports = [await read_report(each) for each in pool.instances]
+        return sum(each.count_steps() for each in reports)
+
+    async def run_client(http, instruction):
+        for _ in range(NUM_CAPTIONS_PER_CLIENT):
+            response = await caption(http, instruction, f"{gallery}/{rng.getrandbits(32)}.png", max_tokens=32)
+            assert response.status_code == 200
+
+    async def measure(name, front):
+        instruction = write_words(rng, 120)
+        async with front as http:
+            for each in pool.instances:
+                await each.rpc("set_pace", **PACE)
+            num_earlier = await count_steps()
+            await asyncio.gather(*(run_client(http, instruction) for _ in range(NUM_CLIENTS)))
+        num_steps = await count_steps() - num_earlier
+        print(f"\n  {name}: {num_steps:.0f} steps", end="", flush=True)
+        return num_steps
+
+    await pool.resize(2)
+    for each in pool.instances:  # The first image is slow to process.
+        await caption(each.http, "Warm up.", f"{gallery}/0.png")
+    ours = await measure("kvferry", pool.routing())
+    theirs = await measure("nginx", pool.balancing())
+    assert ours <= 1.15 * theirs
 
 
 async def test_image_that_is_named_by_its_uuid_goes_to_an_instance_that_has_it(pool, gallery):
