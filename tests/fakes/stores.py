@@ -45,6 +45,7 @@ class StoreFleet(VllmCluster):
         self.kept = {}
         self.servers = {}
         self.controls = {}
+        self.primaries = {}
         self.workers = {}
 
     async def add(self, name, tp_size=1, pp_size=1, obstacle="", *, has_store=True, is_announced=True, **options):
@@ -59,7 +60,8 @@ class StoreFleet(VllmCluster):
         config = DaemonConfig(
             node=name, socket_dir=folder, directory=self.target, pool_bytes=64 << 10, store_bytes=store_bytes, **options
         )
-        self.controls[name] = (await enter(serve(config))).control
+        self.primaries[name] = await enter(serve(config))
+        self.controls[name] = self.primaries[name].control
         for rank in range(tp_size * pp_size):
             stage = rank // tp_size
             first = rank - rank % tp_size
