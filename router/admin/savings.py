@@ -74,7 +74,7 @@ class Savings:
         self._shared = shared or SharedState()
         self._ledgers = self._shared.add_topic("savings", TokenLedger, _RETENTION_SECONDS, 1)
         self._misses = self._shared.add_topic("misses", dict[str, Counts], _RETENTION_SECONDS, _MAX_ROUTERS)  # By router.
-        # Earlier releases would take the times for tokens, so these have their own topic.
+        # In the stored format of "misses", every count is of tokens.
         self._timed_misses = self._shared.add_topic("timed-misses", dict[str, Counts], _RETENTION_SECONDS, _MAX_ROUTERS)
         self._own_misses: dict[str, Counts] = {}  # By model.
         self._own_timed_misses: dict[str, Counts] = {}

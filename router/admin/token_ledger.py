@@ -17,7 +17,7 @@ PROMPT = "prompt"
 SAVED = "saved"
 REQUEST_MISS = "router"
 STORE_MISS = "store"
-# The measured prefill time of a reading's request misses. It is kept as a count, so that earlier releases preserve its baseline.
+# The measured prefill time of a reading's request misses. It is a count, because stored baselines have only counts.
 MICROSECONDS = "microseconds"
 
 Counts = dict[tuple[str, str], int]

@@ -365,7 +365,7 @@ class Monitor(ProxyMonitor):
             cache.totals = None
             cache.lacks_totals = "Start SGLang with --enable-metrics, or with kvferry's feature hit_counts."
             return
-        # The two count at different moments, so all routers must read the same one. Earlier releases know only the metrics.
+        # The two count at different moments, so all routers must read the same one.
         if self._has_metrics:
             status, body = await self.client.fetch("/metrics")
         else:
