@@ -80,7 +80,7 @@ class Drain:
             await asyncio.sleep(_MIGRATION_POLL_SECONDS)
         progress = self._report_progress()
         fields = logs.shown(blocks=progress.handed_over, left=self.count_left(), to=progress.successor, why=progress.why or None)
-        log.info("handed the store over: %s", fields)
+        log.info("store hand-over: %s", fields)
 
     def count_left(self) -> int:
         """Return the number of blocks in the stores that no successor is known to have."""
