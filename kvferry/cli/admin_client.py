@@ -184,7 +184,7 @@ class RouterApi:
             get, self._url + path, json.dumps(request).encode(), seconds, self._headers, self._tls
         )
         if status is None:
-            raise PeerUnavailableError(f"cannot reach a router at {self._url}", hint=_ROUTER_HINT)
+            raise PeerUnavailableError(f"cannot reach a router at {self._url}", why=raw.decode(), hint=_ROUTER_HINT)
         try:
             body = dict(json.loads(raw))
             if status == 200:

@@ -26,7 +26,8 @@ def get(
 ) -> tuple[int | None, bytes]:
     """Send a GET request, or a POST if there is a JSON ``body``, and return the status and response body.
 
-    The status is None if the connection fails or times out. Proxy variables are ignored, because the URLs are cluster-internal.
+    If the connection fails or times out, the status is None and the body says why. Proxy variables are ignored, because the URLs
+    are cluster-internal.
     """
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
     request = urllib.request.Request(url, body, {"content-type": "application/json"} if body is not None else {})  # noqa: S310
@@ -38,8 +39,10 @@ def get(
     except urllib.error.HTTPError as error:
         with error:
             return error.code, error.read()
-    except (OSError, HTTPException):  # HTTPException: the server does not speak HTTP.
-        return None, b""
+    except OSError as error:
+        return None, str(getattr(error, "reason", error)).encode()
+    except HTTPException:
+        return None, b"the server does not speak HTTP"
 
 
 def ask_nodes(
@@ -67,7 +70,7 @@ def ask_nodes(
     if status is None and router.startswith("https:"):
         hint = f"If a private CA signed its certificate, set --http-ca-file. {hint}"
     if status != 200:
-        why = "the connection failed or timed out" if status is None else f"HTTP status {status}"
+        why = body.decode() if status is None else f"HTTP status {status}"
         raise PeerUnavailableError(f"no router answers at {router}", why=why, hint=hint)
     try:
         return [read(node) for node in json.loads(body)["nodes"]]

@@ -61,6 +61,7 @@ def test_unreachable_router_is_a_one_line_error(capsys: pytest.CaptureFixture[st
     assert main(["drain", "decode-0", "--router=http://127.0.0.1:1"]) == 1
     (line,) = capsys.readouterr().err.splitlines()
     assert "no router answers" in line
+    assert "Connection refused" in line
     assert "--router" in line
 
 
