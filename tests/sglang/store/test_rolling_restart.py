@@ -1,5 +1,6 @@
 """Three real SGLang servers that start their own sidecars keep their stores through a rolling restart."""
 
+import contextlib
 import json
 import os
 import signal
@@ -8,7 +9,9 @@ from functools import partial
 
 import pytest
 
-from tests.sglang.support.servers import build_hicache_arguments, wait_for_instances
+from kvferry.control import HAND_OVER_SECONDS
+from tests.sglang.sidecar.test_managed import find_sidecar
+from tests.sglang.support.servers import build_hicache_arguments, wait_for_instances, wait_until
 from tests.support.rolling_restarts import check_rolling_restart
 
 pytestmark = pytest.mark.extended
@@ -17,6 +20,11 @@ pytestmark = pytest.mark.extended
 def complete(router, tokens):
     response = router.generate(tokens).raise_for_status().json()
     return response["output_ids"], response["meta_info"]["cached_tokens"]
+
+
+def resume(pid):
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGCONT)
 
 
 def test_rolling_restart_by_sigterm_keeps_the_cached_tokens(servers):
@@ -33,3 +41,16 @@ def test_rolling_restart_by_sigterm_keeps_the_cached_tokens(servers):
 
     wait_for_instances(router, *pool)
     check_rolling_restart(partial(complete, router), [partial(restart, each) for each in pool], partial(time.sleep, 3))
+
+
+def test_second_signal_ends_the_wait_for_a_frozen_sidecar(servers):
+    server = servers.start_instance("s", "both", is_managed=True, KVFERRY_SIDECAR="true").wait()
+    sidecar, _ = find_sidecar(server)
+    os.kill(sidecar, signal.SIGSTOP)
+    servers.callback(resume, sidecar)
+    os.kill(server.process.pid, signal.SIGTERM)
+    wait_until(lambda: server.get("/health").status_code == 503, "the server is leaving")
+    time.sleep(1)  # Two signals in quick succession count as one.
+    assert "Gracefully exiting" not in server.log.read_text()
+    os.kill(server.process.pid, signal.SIGTERM)
+    wait_until(lambda: "Gracefully exiting" in server.log.read_text(), "SGLang's own shutdown begins", HAND_OVER_SECONDS / 2)
