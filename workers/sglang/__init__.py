@@ -7,7 +7,7 @@ backend. The folders have the same names as those of the vLLM connector where th
 - ``handoff`` sends KV from prefill to decode instances, and between decode instances when a running request moves.
 - ``store`` maps HiCache's host pools to blocks of the KV store.
 - ``cache`` describes a scheduler's KV pools.
-- ``identity`` identifies the weights, and ``request`` a request's tokens and adapter.
+- ``identity`` identifies the weights, and ``request`` a request's tokens and adapter. ``seeds`` identifies copied weights.
 - ``sidecar`` finds or starts the sidecar.
 - ``resume`` continues a request that began on another instance.
 - ``audit`` lets routers check the KV.

@@ -532,7 +532,8 @@ _HIT_COUNTS = Feature(
     parts=(
         Part(
             Place.HTTP_SERVER,
-            patches=declare_patches(
+            needs.HIT_COUNTS,
+            declare_patches(
                 "to read a prompt's cached tokens",
                 {TOKENIZER: "generate_request _wait_one_response"},
                 replacement="a response header with that count, and totals that need no flag",

@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.usefixtures("supervised"), pytest.mark.xdist_group("su
 OWNED = {
     "kvstore.arena:_touch_backed",
     "kvstore.daemon.handoff.peers:Peers._run",
+    "kvstore.daemon.replication.migration:Migration.run",
     "kvstore.daemon.tiers.disk_blocks:DiskBlocks._run_updates",
     "kvstore.daemon.tiers.disk_restore:Restore.run",
     "kvstore.daemon.tiers.drives:_wait_until_usable",

@@ -3,22 +3,15 @@
 import json
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
-from tests.sglang.support.checks import PROMPTS, generate_all
+from tests.sglang.support.checks import PROMPTS, find_sidecar, generate_all
 from tests.sglang.support.servers import wait_until
-from tests.support.process_table import find_processes, get_parent, list_descendants, read_command
+from tests.support.process_table import find_processes, get_parent
 from tests.vllm.support.fleet import expected_tokens
 
 pytestmark = pytest.mark.extended
-
-
-def find_sidecar(server):
-    """Return the process and the socket directory of a server's only sidecar."""
-    [pid] = set(find_processes("--ready-fd=")) & set(list_descendants(server.process.pid))
-    return pid, Path(read_command(pid).partition("--socket-dir=")[2].partition("\0")[0])
 
 
 @pytest.mark.healthy_fleet

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from kvferry.control import HAND_OVER_SECONDS
-from tests.sglang.sidecar.test_managed import find_sidecar
+from tests.sglang.support.checks import find_sidecar
 from tests.sglang.support.servers import build_hicache_arguments, wait_for_instances, wait_until
 from tests.support.rolling_restarts import check_rolling_restart
 

@@ -6,9 +6,11 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
+from pathlib import Path
 
 from tests.fakes import verify
 from tests.sglang.support.servers import PAGE_SIZE, wait_until
+from tests.support.process_table import find_processes, list_descendants, read_command
 
 NIXL = {"KVFERRY_DEVICE_PATH": "nixl", "UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}
 PAGE_BYTES = 3 * 2 * PAGE_SIZE * 2 * 16 * 4  # Of tiny_llama: layers, K and V, tokens, heads, head_dim, float32.
@@ -130,3 +132,9 @@ def wait_until_seen_idle(router):
         return not any(each["numRequests"] for each in verify.call(router.url, "ListInstances")["instances"])
 
     wait_until(is_idle, "the router sees idle instances", 30)
+
+
+def find_sidecar(server):
+    """Return the process and the socket directory of a server's only sidecar."""
+    [pid] = set(find_processes("--ready-fd=")) & set(list_descendants(server.process.pid))
+    return pid, Path(read_command(pid).partition("--socket-dir=")[2].partition("\0")[0])

@@ -1,19 +1,27 @@
 """The dashboard over a real sidecar whose store has many values."""
 
 import contextlib
+from functools import partial
 
 from anyio.from_thread import start_blocking_portal
 from playwright.sync_api import expect
 
+from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.pool.views import BlockView
+from kvferry.types import OwnerId
 from tests.fakes import stores
 from tests.fakes.cluster import eventually
-from tests.kvstore.daemon.blocks.test_large_catalog import cache, make_chain
 from tests.support.daemons import find_store
 from tests.system.ui.dashboard import open_dashboard
 
 NUM_VALUES = 30_000
+
+
+def put(key, pool, now):
+    owner = OwnerId("writer")
+    pool.seal(owner, pool.acquire(owner, [key], 1, None, now).blocks, [key])
+    pool.release(owner)
 
 
 @contextlib.asynccontextmanager
@@ -23,7 +31,7 @@ async def filled(folder):
         store = (await find_store(fleet.primaries["p0"], folder / "p0")).state.generation.store
         await eventually(lambda: store.counts().total == NUM_VALUES, "the store has all its memory", 60)
         for number in range(NUM_VALUES):
-            store.ask(lambda pool, now, number=number: cache(pool, make_chain(number, 1), now))
+            store.ask(partial(put, BlockKey((number + 1).to_bytes(16))))
         yield fleet
 
 

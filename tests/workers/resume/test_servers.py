@@ -174,17 +174,17 @@ async def test_requests_that_bypass_the_router_do_not_delay_shutdown(instance):
 
 async def test_idle_instance_stays_up_for_the_next_health_check_of_a_router(instance, monkeypatch):
     signalled, _, checked = instance
-    monkeypatch.setattr(departure, "_NOTICE_SECONDS", 3600)
+    monkeypatch.setattr(departure, "NOTICE_SECONDS", 3600)
     await checked.http.get("/health", headers={REPORT_HEADER: "1"})
     leaving = asyncio.create_task(signalled.middleware.departure.wait())
     assert await is_pending(leaving)
-    monkeypatch.setattr(departure, "_NOTICE_SECONDS", 0)
+    monkeypatch.setattr(departure, "NOTICE_SECONDS", 0)
     await leaving
 
 
 async def test_health_checks_during_shutdown_do_not_prolong_it(instance, monkeypatch):
     server = instance[0]
-    monkeypatch.setattr(departure, "_NOTICE_SECONDS", 3600)
+    monkeypatch.setattr(departure, "NOTICE_SECONDS", 3600)
     async with asyncio.timeout(20):
         await server.middleware.departure.wait()
         await server.http.get("/health", headers={REPORT_HEADER: "1"})

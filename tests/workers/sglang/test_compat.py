@@ -40,6 +40,7 @@ OWNERS = {
     ("compat/rendering",): ["rendering"],
     ("compat/reports", "compat/resume", "resume/"): ["failover"],
     ("compat/shutdown",): ["moves_at_shutdown"],
+    ("request/prompt_totals",): ["hit_counts"],
     ("request/versions",): ["weight_status"],
     ("compat/weight_copies",): ["weight_copies"],
     ("compat/withdrawal",): ["withdrawal"],

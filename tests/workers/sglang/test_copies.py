@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from kvferry.workers.sglang.identity.copies import Label, Origin, Seed, encode_labels, find_origin
+from kvferry.workers.sglang.seeds import Label, Origin, Seed, encode_labels, find_origin
 
 OLD = Origin("settings", "revision", "default")
 NEW = Origin("settings", "revision", "run | 2")

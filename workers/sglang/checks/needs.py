@@ -543,6 +543,8 @@ RENDERING = list_names(
     {TOKENIZER: "generate_request(obj,request) _tokenize_texts(texts)", _INPUT: "text input_ids"},
 )
 
+HIT_COUNTS = list_names("to leave health checks out of the totals", {_INPUT: "log_metrics"})
+
 LIVENESS = list_names("to notice a hung scheduler", {TOKENIZER: "get_internal_state", _OPTIONS: "watchdog_timeout"})
 
 CACHE_FEED = list_names(

@@ -1,4 +1,4 @@
-"""Connects :mod:`kvferry.workers.sglang.identity.copies` to a scheduler, which can be a seed, a copy, or both."""
+"""Connects :mod:`kvferry.workers.sglang.seeds` to a scheduler, which can be a seed, a copy, or both."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sglang.srt.model_executor.weight_checker import _is_skip_weight_check
 from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_model, get_parallel, get_serving
-from kvferry.workers.sglang.identity.copies import LABEL_ACTION, Label, Origin, Seed, encode_labels, find_origin
+from kvferry.workers.sglang.seeds import LABEL_ACTION, Label, Origin, Seed, encode_labels, find_origin
 from kvferry.workers.tensor_checksums import is_readable, tensor_checksum
 
 log = logging.getLogger(__name__)

@@ -2,6 +2,5 @@
 
 Start with ``weights``, which derives a scheduler's fingerprint and follows its weight version. Weights are *unidentified* while
 that version does not describe them, and their KV is then not shared. ``weight_status`` reports that to the API server.
-``weight_fetcher`` loads weights that a trainer has published with the Python client. ``copies`` identifies those that
-SGLang has copied from another instance.
+``weight_fetcher`` loads weights that a trainer has published with the Python client.
 """

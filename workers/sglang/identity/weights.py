@@ -35,10 +35,10 @@ from kvferry.workers.models import hash_checkpoint, read_json, weight_files
 from kvferry.workers.sglang.compat import runtime, weight_updates
 from kvferry.workers.sglang.compat.runtime import get_model, get_parallel, get_serving
 from kvferry.workers.sglang.constants import FILE_FORMATS
-from kvferry.workers.sglang.identity.copies import Origin
 from kvferry.workers.sglang.identity.repeats import NamedWeights, Outcome, Update
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.request.inputs import label_request
+from kvferry.workers.sglang.seeds import Origin
 
 log = logging.getLogger(__name__)
 
