@@ -283,7 +283,7 @@ class Clients:
         # A kv_producer keeps no staging slots for receiving. Routers move requests only to decode instances.
         if decode.spec.role == "kv_producer" and causes and "staging pool is full" in causes[0]:
             return
-        if is_withdrawn and causes and ("its prefill was preempted" in causes[0] or "withdrew it" in causes[0]):
+        if is_withdrawn and causes and ("aborted or was preempted" in causes[0] or "withdrew it" in causes[0]):
             return
         if response.name in decode.adopted and not decode.num_starts[response.name]:  # That token has ended it.
             return

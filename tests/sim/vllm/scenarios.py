@@ -194,7 +194,7 @@ async def prefill_is_preempted_under_concurrent_dispatch(world, send, prefill, d
     await _reach(world, lambda: prefill.get_state("p") == "RUNNING")
     prefill.preempt(prefill.scheduler.requests["p"])
     await response.done
-    _require("its prefill was preempted" in world.warnings[-1], True, f"the cause in {world.warnings[-1]!r}")
+    _require("aborted or was preempted" in world.warnings[-1], True, f"the cause in {world.warnings[-1]!r}")
 
 
 @_scenario(_ENGINE, replace(_DECODE, room=1, policy="priority"))
