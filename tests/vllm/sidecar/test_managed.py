@@ -51,7 +51,8 @@ async def check_kill(instance, pid):
 def check_dashboard(url, names):
     """The engines have no --kv-events-config, and yet their caches are on the map."""
     with launch_browser() as browser, open_dashboard(browser, url, key=None, view=None) as ui:
-        expect(ui.page.get_by_label("Summary")).to_contain_text(re.compile(r"Healthy.*saved[\d.]+ [µm]?s"))
+        expect(ui.page.get_by_label("Summary")).to_contain_text("Healthy")
+        expect(ui.page.get_by_label("Savings")).to_contain_text(re.compile(r"saved[\d.]+ [µm]?s"))
         ui.show("Placement")
         wait_until(lambda: all(ui.count_cells(each, "cached", "Engine cache") for each in names), 60, "the blocks are shown")
         ui.check_layout()

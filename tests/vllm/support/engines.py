@@ -129,6 +129,8 @@ class Engine:
         if self.process.returncode is None:
             self.process.kill()
             await self.process.wait()
+        self.process._transport.close()  # Its workers may keep the pipes open for longer than the test's event loop runs.
+        await asyncio.sleep(0)
 
     async def ask(
         self, tokens: Sequence[int], max_tokens: int, params: dict[str, Any] | None = None, name: str = "", salt: str = ""
