@@ -167,11 +167,13 @@ def test_killing_the_supervisor_ends_its_child_processes(tmp_path: Path) -> None
 def test_a_dead_process_is_restarted_and_the_event_is_shown(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model")
     with started(model, tmp_path / "run", "--pool-bytes=64MiB", mock=True) as cluster:
+        body = {"model": cluster.model, "prompt": [5, 6, 7], "max_tokens": 4, "ignore_eos": True}
         os.kill(cluster.pid("decode-0-worker"), signal.SIGKILL)
         wait_until(lambda: "decode-0-worker ended (killed by SIGKILL)" in _output(cluster), 60, cluster.output)
-        wait_until(lambda: cluster.http.get(f"{cluster.url}/ready").status_code != 200, 60, "not ready while it is gone")
+        wait_until(lambda: "decode-0-worker starts again" in _output(cluster), 60, cluster.output)
+        # It may be back before the router's next health check, so /ready need not show the gap. No other worker decodes.
+        wait_until(lambda: cluster.http.post(f"{cluster.url}/v1/completions", json=body).is_success, 200, "it serves again")
         wait_until(lambda: cluster.http.get(f"{cluster.url}/ready").status_code == 200, 200, "ready again")
-        assert "decode-0-worker starts again" in _output(cluster)
 
 
 @pytest.mark.extended
