@@ -323,6 +323,7 @@ class Offer(Message, frozen=True, tag=11):
         packing_obstacle: If set, the reason why requests for parts of blocks are refused.
         detail: Why this rank sends in a slower way than configured. It is added to the transfer reports.
         awaits_metadata: Whether the sidecar delays the hand-off's last response until the rank has sent ``Pages.metadata``.
+        pages: The blocks whose state is already known. A finished prompt thus needs no other message.
     """
 
     key: int
@@ -344,6 +345,7 @@ class Offer(Message, frozen=True, tag=11):
     packing_obstacle: str = ""
     detail: str = ""
     awaits_metadata: bool = False
+    pages: Pages | None = None
 
     def count_readers(self, request: KvRequest) -> int:
         """Return how many decode ranks must receive the KV before the prefill rank may free it."""

@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from kvferry.transfer.exchange.channel import SOCKET_NAME, Channel, encode_frames
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import FromRank, Hello, Offer, Pages, PageState, ToRank
@@ -112,4 +114,19 @@ class Outbox:
             messages = self._messages
             self._messages = []
             if self.link is not None:
-                self.link.send(messages)
+                self.link.send(_join_offers(messages) if len(messages) > 1 else messages)
+
+
+def _join_offers(messages: Sequence[FromRank]) -> list[FromRank]:
+    """Move the first ``Pages`` of each offer into its ``Offer``, if both are among ``messages``."""
+    joined: list[FromRank] = []
+    bare_offers: dict[int, tuple[int, Offer]] = {}
+    for message in messages:
+        if type(message) is Pages and message.key in bare_offers:
+            index, offer = bare_offers.pop(message.key)
+            joined[index] = replace(offer, pages=message)
+            continue
+        if type(message) is Offer:
+            bare_offers[message.key] = len(joined), message
+        joined.append(message)
+    return joined

@@ -84,6 +84,7 @@ class Prompt:
         num_tokens: The prompt's length, for hand-off reports.
         ends: For each KV cache group, the exclusive end index of ``blocks`` in the request's block table.
         has_checksums: Whether vLLM computes checksums of the prompt's KV.
+        is_sequential: Whether the decode instance learns of the hand-off only from the prefill's response.
     """
 
     request: RequestId
@@ -97,6 +98,7 @@ class Prompt:
     ends: tuple[int, ...] = ()
     num_blocks: tuple[int, ...] = ()
     has_checksums: bool = False
+    is_sequential: bool = False
 
     @property
     def lengths(self) -> tuple[int, ...]:

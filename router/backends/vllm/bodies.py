@@ -118,9 +118,9 @@ def may_use_server_state(body: Mapping[str, Any]) -> bool:
     return _SERVER_TOOL.search(tools.text if isinstance(tools, Raw) else write(tools)) is not None
 
 
-def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> Outgoing:
-    """Build a one-token request that keeps its KV. ``early`` holds the decode parameters under concurrent dispatch."""
-    common = {"transfer_id": early["transfer_id"]} if early else {}
+def for_prefill(body: Mapping[str, Any], named: Mapping[str, Any] | None = None, **params: Any) -> Outgoing:
+    """Build a one-token request that keeps its KV. ``named`` holds the transfer's parameters if the router has named it."""
+    common = {key: named[key] for key in ("transfer_id", "is_sequential") if key in named} if named else {}
     return splice({**limit_to_one_token(body), "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
 
 

@@ -77,7 +77,7 @@ def name_transfer(monitor: Monitor) -> dict[str, Any] | None:
     name = secrets.token_hex(12)
     (host, _, port) = addresses[0].rpartition(":")
     place = {"remote_host": host, "remote_port": port, "remote_other_ranks": addresses[1:]}
-    return {"transfer_id": name, "remote_request_id": name, **place}
+    return {"transfer_id": name, "remote_request_id": name, "is_sequential": True, **place}
 
 
 def abandon_prefill(backend: VllmBackend, sending: asyncio.Task[dict[str, Any]], *, is_named: bool) -> None:

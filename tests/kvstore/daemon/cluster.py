@@ -77,7 +77,7 @@ async def call(target, method, request):
 
 def offer(engine, name):
     for agent, _ in engine:
-        agent.begin(StepPlan((Prompt(name, name, (BLOCKS,)),)))
+        agent.begin(StepPlan((Prompt(name, name, (BLOCKS,), is_sequential=True),)))
         agent.end()
         agent.take_finished([name])
     return Source("engine", tuple(agent.address for agent, _ in engine), name)

@@ -66,6 +66,7 @@ class Request:
     peer: object
     source: object = None
     preempt: float = 0.0
+    is_sequential: bool = False
     num_computed_tokens: int = 0
     num_preemptions: int = 0
     version: int | None = None
@@ -276,6 +277,7 @@ class Instance:
             has_all_tokens=groups.has_all_tokens,
             num_tokens=length,
             num_blocks=() if is_last else groups.count_blocks(length),
+            is_sequential=request.is_sequential,
         )
 
     def _make_digest(self, request):

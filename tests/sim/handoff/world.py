@@ -266,6 +266,7 @@ class World:
             for cached in [random.randrange(length - 1) if random.random() < plan.cached else 0]
         )
         load.source = Source(source.name, (f"{source.name}:1",) * source.num_ranks, name, is_early, pp_size=source.pp_size)
+        prefill.is_sequential = not is_early
         prefill.preempt = 0.5 * ("preempt" in mishaps)
         load.num_cached = length if "decline" in mishaps else load.num_cached
         load.prompt += 100 * ("other_tokens" in mishaps and not plan.uses_client)

@@ -3,6 +3,7 @@ import logging
 import os
 import socket
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -92,6 +93,17 @@ def test_rank_batches_the_announcement_of_a_new_handoff_with_its_next_message_to
     assert not writes
     outbox.serial.run(lambda: (outbox.post(withdrawal), outbox.defer_offers()))
     assert writes == [[offer, withdrawal]]
+
+
+def test_each_offer_carries_the_first_of_its_pages_that_are_sent_with_it():
+    writes = []
+    outbox = Outbox(pytest.fail)
+    outbox.switch(mock.Mock(send=writes.append))
+    first, second, other = (m.Pages(key, index, 1, m.PageState.READY, (7,)) for key, index in ((1, 0), (1, 1), (3, 0)))
+    with outbox.serial:
+        for message in (m.Offer(1, "a", (2,)), m.Offer(2, "b", (1,)), other, first, second):
+            outbox.serial.run(outbox.post, message)
+    assert writes == [[m.Offer(1, "a", (2,), pages=first), m.Offer(2, "b", (1,)), other, second]]
 
 
 async def test_sidecar_reuses_one_decoded_block_table_for_ranks_that_send_identical_tables():

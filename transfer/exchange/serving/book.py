@@ -73,6 +73,8 @@ class OfferBook:
         self.by_name[terms.name] = offer
         if not is_probe:
             self.by_key[terms.key] = offer
+        if terms.pages is not None:
+            self.update(offer, terms.pages)
         return offer
 
     def update(self, offer: OfferRecord, event: m.Pages | m.Layers | m.Resident) -> None:

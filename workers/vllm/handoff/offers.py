@@ -142,7 +142,8 @@ class Offers:
 
     def layer_written(self) -> None:
         for prefill in self._ending:
-            self._engine.run(self._sender.report_layer, prefill.out)
+            if not prefill.prompt.is_sequential:
+                self._engine.run(self._sender.report_layer, prefill.out)
 
     def end(self) -> Copies:
         """Tell the outgoing hand-offs that all GPU kernels of this engine step have been launched.
@@ -228,10 +229,12 @@ class Offers:
                 self._promise(prefix.chunk, step_start)
             elif prefix.writer is not Writer.CURRENT:
                 self._promise(prefix.chunk, queued)
+        # No decode rank can request a sequential prompt during this step, so its offer waits for its finished blocks.
+        concurrent = [prefill for prefill in self._ending if not prefill.prompt.is_sequential]
         if self._cache is None:
-            for prefill in self._ending:
+            for prefill in concurrent:
                 self._sender.compute(prefill.out, tuple(chain(*prefill.prompt.blocks)))
-        if self._defers_offers:
+        if self._defers_offers or not (concurrent or plan.started):
             self._engine.defer_offers()
 
     def _end(

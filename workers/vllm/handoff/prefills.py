@@ -23,7 +23,7 @@ from kvferry.workers.vllm.compat.requests import (
 from kvferry.workers.vllm.compat.speculation import force_token
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
 from kvferry.workers.vllm.groups import Groups
-from kvferry.workers.vllm.messages.params import Source, build_response_params, get_transfer_id
+from kvferry.workers.vllm.messages.params import Source, build_response_params, get_transfer_id, is_sequential
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.records import Prefill, Record, RecordTable
 from kvferry.workers.vllm.topology import Topology
@@ -234,6 +234,7 @@ class PrefillPlanner:
             ends=groups.find_ends(whole),
             num_blocks=groups.count_blocks(whole) if tables is None else (),
             has_checksums=self._has_checksums,
+            is_sequential=is_sequential(request.kv_transfer_params),
         )
 
     def _fill_params(self, response: _Response) -> None:

@@ -3,7 +3,8 @@
 Pure (no I/O).
 
 The fields follow NixlConnector's, so routers built for it work unchanged. To send the decode request while the prefill still runs
-(concurrent dispatch), a router puts its own ``transfer_id`` into both requests.
+(concurrent dispatch), a router puts its own ``transfer_id`` into both requests. A router that names a transfer only to be able to
+release it also sets ``is_sequential``.
 """
 
 from __future__ import annotations
@@ -91,6 +92,11 @@ def get_transfer_id(params: Mapping[str, Any] | None, request: RequestId) -> Req
         return None
     name = str(params.get("transfer_id") or request)
     return RequestId(name) if len(name) <= MAX_NAME else None
+
+
+def is_sequential(params: Mapping[str, Any] | None) -> bool:
+    """Return whether a prefill request's KV will be requested only after its response."""
+    return not params or not params.get("transfer_id") or params.get("is_sequential") is True
 
 
 def source_of(params: Mapping[str, Any] | None) -> Source | None:

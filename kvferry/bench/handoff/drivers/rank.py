@@ -105,9 +105,9 @@ class Rank:
     def read_usage(self) -> Usage:
         return self._meter.read()
 
-    def begin_prefill(self, name: RequestId, blocks: tuple[BlockId, ...]) -> None:
+    def begin_prefill(self, name: RequestId, blocks: tuple[BlockId, ...], *, is_sequential: bool = False) -> None:
         chunks = (Chunk(name, blocks, next(self._holds)),) if self._cache else ()
-        plan = StepPlan((Prompt(name, name, (blocks,), has_all_tokens=True),), chunks=chunks)
+        plan = StepPlan((Prompt(name, name, (blocks,), has_all_tokens=True, is_sequential=is_sequential),), chunks=chunks)
         self._pending |= {name, *(chunk.offer_hold for chunk in chunks)}
         with self._meter:
             self._agent.begin(plan)
@@ -127,7 +127,7 @@ class Rank:
         return computed_at
 
     def prefill(self, name: RequestId, blocks: tuple[BlockId, ...]) -> None:
-        self.begin_prefill(name, blocks)
+        self.begin_prefill(name, blocks, is_sequential=True)
         self.compute(name, 0.0)
 
     def wait_until_sent(self) -> None:

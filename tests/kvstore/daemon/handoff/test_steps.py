@@ -53,4 +53,4 @@ async def test_handoff_takes_one_round_trip_and_each_event_is_handled_by_the_thr
     # A timer can add a wake-up to any one hand-off.
     assert 1 <= min(each.pop("polls") for each in tries) <= 2  # The arrival and its acknowledgement.
     assert min(each.pop("hops to the event loop", 0) for each in tries) == 0
-    assert tries == [{"Offer": 1, "Pages": 2, "Fill": 1, "Call": 1, "Answer": 2, "Released": 1}] * NUM_TRIES
+    assert tries == [{"Offer": 1, "Fill": 1, "Call": 1, "Answer": 2, "Released": 1}] * NUM_TRIES

@@ -314,6 +314,7 @@ async def test_stateful_responses_api_request_is_sent_to_decode_only_after_prefi
     async with concurrent_cluster(1) as router:
         assert (await router.ask("responses", **fields)).json()["text"] == ANSWER
         assert ("transfer_id" in router.decode[0].asked[-1].body["kv_transfer_params"]) is not is_stateful
+        assert ("is_sequential" in router.prefill[0].asked[-1].body["kv_transfer_params"]) is is_stateful
         assert await router.counted('sequential_dispatches_total{why="stateful"}') == is_stateful
 
 
