@@ -77,7 +77,7 @@ def _machines() -> Iterator[tuple[str, ModuleType, Enum, Iterable[_Edge]]]:
     yield "Grant", grants, grants.GrantState.GRANTED, _edges(grants.TRANSITIONS)
     yield "Hand-off", session, session.SessionState.OPEN, _edges(session.TRANSITIONS)
     yield "Request for KV", sends, sends.SendState.WAITING, _edges(sends.TRANSITIONS)
-    yield "Fill", fills, fills.FillState.OPENING, _edges(fills.TRANSITIONS)
+    yield "Fill", fills, fills.FillState.RECEIVING, _edges(fills.TRANSITIONS)
     yield "Peer link", peer_links, peer_links.LinkState.ABSENT, _edges(peer_links.TRANSITIONS)
 
 

@@ -1,4 +1,4 @@
-"""Feeds events to the state machines that send and receive one rank's KV, and executes the I/O commands that they return.
+"""Runs one rank's hand-offs in its sidecar: passes fills to ``receiving``, and starts the pushes that ``offers`` decides on.
 
 Threads wake with cold caches, so most of a small hand-off's time goes into running Python code for the first time since the last
 one. Neither compiling that code with mypyc nor moving the heap to huge pages shortens it. Each thread therefore passes the
@@ -17,15 +17,12 @@ from functools import partial
 from itertools import count
 from typing import Protocol, cast
 
-from kvferry.control import Receive
 from kvferry.errors import InternalError, KvferryError, ProtocolError
 from kvferry.handoff import HandoffReport, Ticket
-from kvferry.layout import Layout
-from kvferry.transfer.exchange import fills, sends
+from kvferry.transfer.exchange import sends
 from kvferry.transfer.exchange.loans import Loans
 from kvferry.transfer.exchange.messages import (
     Answer,
-    Arrived,
     Cancel,
     Fill,
     FromRank,
@@ -41,20 +38,18 @@ from kvferry.transfer.exchange.messages import (
 )
 from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.transfer.exchange.reading import WHERE, make_refusal
-from kvferry.transfer.exchange.serial import Serial
+from kvferry.transfer.exchange.receiving import ReceivePlane, Receiving
+from kvferry.transfer.exchange.serial import Run, Serial
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.transfer.exchange.unfinished import announces_more
-from kvferry.types import DevicePath, NodeAddress, Path, RequestId
+from kvferry.types import DevicePath, Path, RequestId
 
 log = logging.getLogger(__name__)
 
-_FOR_FILLS = (Fill, Cancel)
 # For this long after a request, its offer's release waits. That outlasts a short hand-off, and is shorter than an engine's step.
 _RELEASE_DELAY_SECONDS = 0.005
 
 OnPushed = Callable[[HandoffReport | None, KvferryError | None], None]
-Run = Callable[..., None]
-"""Calls ``function(*args)`` under the lock of a rank's hand-off state machines, once they have handled the current event."""
 
 
 class Push(Protocol):
@@ -66,38 +61,14 @@ class Push(Protocol):
     def abort(self, error: KvferryError) -> None: ...
 
 
-class DataPlane(Protocol):
-    """The I/O that one rank's hand-offs need: receiving KV, sending KV and calling other sidecars.
-
-    No method blocks or raises, and callbacks may run on any thread.
-    """
-
-    def open_grant(
-        self,
-        wanted: Receive,
-        on_open: Callable[[Ticket], None],
-        on_end: Callable[[KvferryError | None], None],
-        on_device: bool = False,
-        on_progress: Callable[[int], None] | None = None,
-        view: int = 0,
-    ) -> Callable[[], object]:
-        """Permit peers to write the blocks in ``wanted``, and return the function that revokes this permission (the grant).
-
-        Args:
-            on_device: Whether the blocks are in the rank's GPU cache.
-            on_end: Called once, when no write can reach the blocks any more.
-            on_progress: May be called with the token index up to which all KV has arrived.
-            view: If the GPU cache has several sets of arrays, each with its own layout, the index of the set that has the blocks.
-        """
+class DataPlane(ReceivePlane, Protocol):
+    """The I/O that one rank's hand-offs need. The methods for sending KV neither block nor raise."""
 
     def start_push(self, order: sends.StartPush, on_end: OnPushed, run: Run) -> Push:
         """Start writing KV into the blocks that a peer has reserved for it.
 
         ``on_end`` is called once, when the transfer no longer reads the source blocks.
         """
-
-    def call(self, address: str, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
-        """Send a request to the sidecar at HOST:PORT, and return the function that cancels it. Event loop only."""
 
     def record(self, record: sends.Record) -> None: ...
 
@@ -117,13 +88,12 @@ class RankPort(Protocol):
 
 
 class Exchange:
-    """Runs the KV hand-offs of the engine rank at ``address``.
+    """Runs the KV hand-offs of one engine rank.
 
     Call its methods on the event loop; callbacks may come from any thread.
 
     Args:
-        pool: The address, layout and model fingerprint of the rank's KV pool, which only NIXL transfers need. Its list of blocks
-            is ignored.
+        pool: The address, layout and model fingerprint of the rank's KV pool. Its grant is ignored.
         ticker: The timer that triggers deadline checks. Several ranks can share one.
 
     Attributes:
@@ -131,31 +101,20 @@ class Exchange:
         held_since: The event loop's time at which the rank first reported each of those loads.
     """
 
-    def __init__(
-        self,
-        address: NodeAddress,
-        layout: Layout,
-        max_staged: int,
-        plane: DataPlane,
-        rank: RankPort,
-        pool: Ticket | None = None,
-        ticker: Ticker | None = None,
-    ) -> None:
+    def __init__(self, pool: Ticket, max_staged: int, plane: DataPlane, rank: RankPort, ticker: Ticker | None = None) -> None:
         self.holds: tuple[HeldLoad, ...] = ()
         self.held_since: dict[RequestId, float] = {}
-        self.offers = OfferTable(address, layout, max_staged, self._respond)
-        self.fills = fills.FillTable()
+        self.offers = OfferTable(pool.target, pool.layout, max_staged, self._respond)
         self._plane = plane
         self._rank = rank
         self._loop = asyncio.get_running_loop()
         self._serial = Serial(self._flush, self._break)
-        self._loans = Loans(pool, self._loop.time)
+        self._loans = Loans(pool, self.offers.exposed, self._loop.time)
         self._outbox: list[ToRank] = []
+        self.fills = Receiving(plane, self._loans, self._serial.run, self._outbox.append)
         self._numbers = count(1)
         self._replies: dict[int, Reply] = {}
         self._pushes: dict[int, Push] = {}  # The outgoing transfers that have neither ended nor been aborted.
-        self._revokers: dict[int, Callable[[], object]] = {}
-        self._cancellers: dict[tuple[int, int], Callable[[], object]] = {}
         self._ticker = ticker or Ticker()
         self._is_ticking = False
         self._delays_releases = False
@@ -202,21 +161,20 @@ class Exchange:
             if self._error is None:
                 self._error = error
                 self._serial.run(lambda: self._execute_offers(self.offers.close(error, self._loop.time())))
-                self._serial.run(lambda: self._execute_fills(self.fills.close(error)))
+                self._serial.run(self.fills.close, error)
 
     def decline_unfinished(self) -> None:
         """Tell the prefill ranks to release the KV that this rank has not finished loading. Call this before :meth:`close`."""
-        with self._serial:
-            declines = self.fills.list_declines()
-        for address, request in declines:
-            self._plane.call(address, request, None, lambda _: None)
+        self._serial.run(self.fills.decline_unfinished)
 
     def _step_messages(self, messages: Iterable[FromRank]) -> None:
         now = self._loop.time()
         if self._error is None:
             for message in messages:
-                if type(message) in _FOR_FILLS:
-                    self._execute_fills(self.fills.handle(message, now))
+                if type(message) is Fill:
+                    self.fills.start(message, now)
+                elif type(message) is Cancel:
+                    self.fills.cancel(message.id)
                 elif type(message) is Holds:
                     self.held_since = {load.name: self.held_since.get(load.name, now) for load in message.loads}
                     self.holds = message.loads
@@ -226,18 +184,13 @@ class Exchange:
     def _step_offers(self, event: object) -> None:
         self._execute_offers(self.offers.handle(event, self._loop.time()))
 
-    def _step_fills(self, event: object) -> None:
-        if commands := self.fills.handle(event, self._loop.time()):
-            self._execute_fills(commands)
-
     def _execute_offers(self, commands: Iterable[sends.Command]) -> None:
         # Comparing types is several times faster than a match statement, which asks each class whether it has the instance.
         for command in commands:
             if type(command) is sends.StartPush:
                 on_end = partial(self._serial.run, self._end_push, command)
                 if command.path is DevicePath.NIXL:
-                    exposed = self.offers.exposed.get(command.view)
-                    push: Push = self._loans.lend(command, exposed, self._replies[command.call], on_end)
+                    push: Push = self._loans.lend(command, self._replies[command.call], on_end)
                 else:
                     push = self._plane.start_push(command, on_end, self._serial.run)
                 self._pushes[command.call] = push
@@ -267,54 +220,10 @@ class Exchange:
             log.warning("a send from device memory failed: %s", error)
         self._step_offers(sends.PushEnded(order.call, report, error))
 
-    def _execute_fills(self, commands: Iterable[fills.Command]) -> None:
-        for command in commands:
-            if type(command) is Answer:
-                self._outbox.append(command)
-            elif type(command) is fills.OpenGrant:
-                self._revokers[command.fill] = self._start_grant(command)
-            elif type(command) is fills.StartCall:
-                reply = partial(self._serial.run, self._take_answer, command.fill, command.source)
-                cancel = self._plane.call(command.address, command.request, command.ticket, reply)
-                self._cancellers[command.fill, command.source] = cancel
-            elif type(command) is fills.RevokeGrant:
-                self._revokers[command.fill]()
-            elif type(command) is fills.CancelCall:
-                self._cancellers.pop((command.fill, command.source))()
-            else:
-                self._outbox.append(cast("ToRank", command))
-
-    def _start_grant(self, order: fills.OpenGrant) -> Callable[[], object]:
-        """Start opening a grant, and return the function that revokes it."""
-        run = self._serial.run
-        on_open = partial(run, self._open_grant, order.fill)
-        on_end = partial(run, self._end_grant, order.fill)
-        if order.path is DevicePath.STAGED:
-            on_progress = partial(run, self._take_progress, order.fill) if order.reports_progress else None
-            return self._plane.open_grant(order.wanted, on_open, on_end, on_progress=on_progress)
-        if order.path is DevicePath.NIXL:
-            return self._loans.open_grant(order.wanted, on_open, on_end, self.offers.exposed.get(order.view))
-        return self._plane.open_grant(order.wanted, on_open, on_end, on_device=True, view=order.view)
-
-    def _open_grant(self, fill: int, ticket: Ticket) -> None:
-        self._step_fills(fills.GrantOpened(fill, ticket))
-
-    def _take_progress(self, fill: int, end_token: int) -> None:
-        self._step_fills(Arrived(fill, end_token))
-
-    def _end_grant(self, fill: int, error: KvferryError | None) -> None:
-        del self._revokers[fill]
-        self._step_fills(fills.GrantEnded(fill, error))
-
-    def _take_answer(self, fill: int, source: int, answer: Answer) -> None:
-        if answer.promised is None:
-            self._cancellers.pop((fill, source), None)
-        self._step_fills(fills.Answered(fill, source, answer))
-
     def _flush(self) -> None:
         if self._outbox and not (self._delays_releases and self._may_outbox_wait()):
-            messages = self._outbox
-            self._outbox = []
+            messages = self._outbox.copy()
+            self._outbox.clear()
             self._rank.send(messages)
 
     def _may_outbox_wait(self) -> bool:
@@ -338,7 +247,7 @@ class Exchange:
     def _tick(self) -> bool:
         if self._has_deadlines():
             self._serial.run(self._step_offers, sends.Tick())
-            self._serial.run(self._step_fills, sends.Tick())
+            self._serial.run(self.fills.expire, self._loop.time())
         self._is_ticking = self._has_deadlines()
         return self._is_ticking
 

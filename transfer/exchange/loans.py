@@ -8,7 +8,7 @@ decode rank uses the KV only if the prefill sidecar confirms it afterwards.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from itertools import count
 
@@ -46,8 +46,9 @@ class Loans:
     ``Exchange``.
     """
 
-    def __init__(self, pool: Ticket | None, now: Callable[[], float]) -> None:
+    def __init__(self, pool: Ticket, exposed: Mapping[int, Exposed], now: Callable[[], float]) -> None:
         self._pool = pool
+        self._exposed = exposed
         self._now = now
         # Start the IDs of NIXL reads at a random number, so that a late message from before a restart or reconnect cannot be
         # mistaken for one about a new read.
@@ -55,31 +56,16 @@ class Loans:
         self._open: dict[int, _Lending] = {}
         self._compatible: Ticket | None = None
 
-    def open_grant(
-        self,
-        wanted: Receive,
-        on_open: Callable[[Ticket], None],
-        on_end: Callable[[KvferryError | None], None],
-        exposed: Exposed | None = None,
-    ) -> Callable[[], object]:
-        """Prepare a NIXL read: call ``on_open`` with a ticket that describes the decode rank's destination blocks.
+    def describe_blocks(self, wanted: Receive, view: int) -> Ticket:
+        """Return a ticket for the blocks into which this rank will read. It lets no peer write them."""
+        grant = Grant(NO_GRANT.grant, NO_GRANT.epoch, wanted.request, wanted.blocks, wanted.tokens, wanted.cached_tokens)
+        return replace(self._pool, grant=grant, layout=_find_layout(self._pool, self._exposed.get(view)))
 
-        ``on_end`` signals that no peer can write those blocks any more. It is called at once, because with NIXL the decode rank
-        pulls the KV and no peer writes them.
-        """
-        if self._pool is None:
-            on_end(make_path_error(DevicePath.NIXL, "the sidecar does not support it"))
-        else:
-            grant = Grant(NO_GRANT.grant, NO_GRANT.epoch, wanted.request, wanted.blocks, wanted.tokens, wanted.cached_tokens)
-            on_open(replace(self._pool, grant=grant, layout=_find_layout(self._pool, exposed)))
-            on_end(None)
-        return lambda: None
-
-    def lend(self, order: StartPush, exposed: Exposed | None, reply: Reply, on_end: _OnEnd) -> _Lending:
+    def lend(self, order: StartPush, reply: Reply, on_end: _OnEnd) -> _Lending:
         pool = self._pool
+        exposed = self._exposed[order.view]  # Other ranks refuse the request.
         ticket = order.ticket
         started_at = self._now()
-        assert pool and exposed  # noqa: S101, PT018 - other ranks refuse the request
         key = next(self._numbers)
         grant = ticket.grant
 

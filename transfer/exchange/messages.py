@@ -461,6 +461,12 @@ class Fill(Message, frozen=True, tag=18):
     path: DevicePath = DevicePath.STAGED
     reports_progress: bool = False
 
+    @property
+    def view(self) -> int:
+        """The set of cache arrays that holds the destination blocks."""
+        request = self.sources[0][1]
+        return request.view if type(request) is Send else 0
+
 
 class Exposed(Message, frozen=True, tag=19):
     """Tells the sidecar on which GPU-to-GPU ``paths`` peers can read a set of the rank's KV cache arrays.

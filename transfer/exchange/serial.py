@@ -7,6 +7,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+Run = Callable[..., None]
+""":meth:`Serial.run` of some object: calls ``function(*args)`` under its lock, once the current step has returned."""
+
 
 class Serial:
     """Runs a state machine's event handlers (steps) under one lock.

@@ -12,20 +12,21 @@ from collections.abc import Callable
 from functools import partial
 
 from kvferry.common import tracing
-from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, ProtocolError
 from kvferry.handoff import Grant, HandoffReport, PagesReady, Ticket
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.transfers.outgoing import Deferred, log_handoff
 from kvferry.transfer.engine import Engine
-from kvferry.transfer.exchange.driver import OnPushed, Run
-from kvferry.transfer.exchange.messages import Reply, Request
+from kvferry.transfer.exchange.driver import OnPushed
+from kvferry.transfer.exchange.messages import Fill, Reply, Request
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import Record, StartPush
+from kvferry.transfer.exchange.serial import Run
 from kvferry.transfer.integrity.checksums import without_checksums
 from kvferry.transfer.send.block_sends import BlockSend
 from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.transport import TrafficClass
+from kvferry.types import DevicePath
 
 _FULL_QUEUE_SECONDS = 0.002
 
@@ -75,29 +76,22 @@ class PoolPlane:
         self._unopened = deque[Callable[[], None]]()
 
     def open_grant(
-        self,
-        wanted: Receive,
-        on_open: Callable[[Ticket], None],
-        on_end: Callable[[KvferryError | None], None],
-        on_device: bool = False,
-        on_progress: Callable[[int], None] | None = None,
-        view: int = 0,
-    ) -> Callable[[], object]:
+        self, order: Fill, on_end: Callable[[KvferryError | None], None], on_progress: Callable[[int], None] | None
+    ) -> tuple[Ticket, Callable[[], object]]:
+        wanted = order.receive
+        assert wanted is not None  # noqa: S101 - other fills get no grant
+        if not wanted.timeout_seconds >= 0:
+            raise ProtocolError(f"{wanted.request} cannot be received", where=WHERE, why="its timeout is negative")
         pool = self._pool
-        device = self._session.find_device(view)[1] if on_device else None
-        once = threading.Lock()
+        on_device = order.path is DevicePath.RDMA
+        device = self._session.find_device(order.view)[1] if on_device else None
+        if on_device and device is None:
+            raise ProtocolError("the worker has not exported its device memory", where=WHERE)
         store = device or self._generation.store
         target = device or pool
         expect_window = None if on_device else self._generation.store.expect_window
-        try:
-            if not wanted.timeout_seconds >= 0:
-                raise ProtocolError(f"{wanted.request} cannot be received", where=WHERE, why="its timeout is negative")
-            if on_device and device is None:
-                raise ProtocolError("the worker has not exported its device memory", where=WHERE)
-            grant = self._generation.store.draft(wanted) if expect_window else (device or pool.holds).receive(wanted)
-        except KvferryError as refusal:
-            on_end(refusal)
-            return lambda: None
+        grant = self._generation.store.draft(wanted) if expect_window else (device or pool.holds).receive(wanted)
+        once = threading.Lock()
         is_open = True
         counted = self._generation.store.counted
 
@@ -143,8 +137,7 @@ class PoolPlane:
         if expect_window:
             expect_window(grant.grant, True)
         self._unopened.append(finish_opening)
-        on_open(Ticket(grant, target.address, target.endpoint, store.layout, store.fingerprint))
-        return revoke
+        return Ticket(grant, target.address, target.endpoint, store.layout, store.fingerprint), revoke
 
     def open_grants(self) -> None:
         """Open the grants whose tickets have been issued. Peers prepare their writes meanwhile, and an early write waits."""

@@ -51,7 +51,7 @@ class RankChannel:
         store = pool.state.generation.store
         self._plane = plane = PoolPlane(pool, peers.call, log)
         ticket = Ticket(NO_GRANT, pool.address, pool.endpoint, store.layout, store.fingerprint)
-        self.exchange = Exchange(pool.address, store.layout, max_staged, plane, self, ticket, ticker)
+        self.exchange = Exchange(ticket, max_staged, plane, self, ticker)
         self._channel = channel = Channel(sock, FromRank, self._receive, self.close)
         self.send = channel.send
         self.disconnect = channel.disconnect

@@ -9,16 +9,17 @@ from unittest import mock
 
 from msgspec import structs
 
-from kvferry.transfer.exchange import fills, reading
+from kvferry.transfer.exchange import reading
 from kvferry.transfer.exchange.driver import Exchange
-from kvferry.transfer.exchange.fills import FillState, FillTable
+from kvferry.transfer.exchange.fills import FillProgress, FillState
 from kvferry.transfer.exchange.marks import Marks
-from kvferry.transfer.exchange.messages import Answer, Resident
+from kvferry.transfer.exchange.messages import Resident
 from kvferry.transfer.exchange.names import Names
 from kvferry.transfer.exchange.pages import PageTable
+from kvferry.transfer.exchange.receiving import Receiving
 from kvferry.transfer.exchange.serving import matching
+from kvferry.transfer.exchange.serving.deliveries import Deliveries
 from kvferry.transfer.exchange.serving.reporting import Reporter
-from kvferry.transfer.exchange.serving.suppliers import BlockSupplier
 from kvferry.transfer.exchange.serving.watches import Watches
 from kvferry.transfer.exchange.turns import Turns
 from kvferry.transfer.grants.arrivals import Arrivals
@@ -76,18 +77,19 @@ def tcp_payload_is_not_checked(*_):
     return True
 
 
-@_replaces(FillTable, "_end_grant", "wrong KV")
-def fill_without_confirmation(original, table, fill, error):
-    if error is None and fill.state is FillState.RECEIVING:
+@_replaces(FillProgress, "_end_grant", "wrong KV")
+def fill_without_confirmation(original, fill, error):
+    if error is None and fill.state is FillState.RECEIVING and fill.order.receive and fill.order.path is not DevicePath.NIXL:
         fill.pending.clear()
-    original(table, fill, error)
+    return original(fill, error)
 
 
-@_replaces(FillTable, "_fail", "a transfer (writes blocks|accesses slots)")
-def fill_fails_before_quiescence(original, table, fill, error):
-    original(table, fill, error)
-    if fills.RevokeGrant(fill.order.id) in table._commands:
-        table._commands.append(Answer(fill.order.id, error=error))
+@_replaces(Receiving, "_step", "a transfer (writes blocks|accesses slots)")
+def fill_fails_before_quiescence(original, receiving, number, event):
+    original(receiving, number, event)
+    fill, _ = receiving._fills.get(number, (None, None))
+    if fill is not None and fill.state is FillState.REVOKING:
+        receiving._post(fill.build_answer())
 
 
 @_replaces(Sender, "_close", "a transfer accesses free blocks")
@@ -141,11 +143,11 @@ def large_lease_waits(_, slots):
     return slots.num_slots
 
 
-@_replaces(BlockSupplier, "_stage_ahead", "wrong KV")
-def staged_ahead_from_the_cursor(original, supplier, send, offer, ticket):
+@_replaces(Deliveries, "_stage_ahead", "wrong KV")
+def staged_ahead_from_the_cursor(original, deliveries, send, offer, ticket):
     end = send.end
     send.end = send.cursor
-    original(supplier, send, offer, ticket)
+    original(deliveries, send, offer, ticket)
     if send.ahead and (num_tokens := send.ahead.end - send.cursor) and end + num_tokens <= ticket.grant.tokens:
         send.ahead.end = end + num_tokens
     send.end = end

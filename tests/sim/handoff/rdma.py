@@ -192,21 +192,18 @@ class DirectPlane(PoolPlane):
         super().__init__(*arguments)
         self._world = world
 
-    def open_grant(self, wanted, on_open, on_end, on_device=False, on_progress=None, view=0):
-        if not on_device:
-            return super().open_grant(wanted, on_open, on_end, on_progress=on_progress)
+    def open_grant(self, order, on_end, on_progress):
+        if order.path is not DevicePath.RDMA:
+            return super().open_grant(order, on_end, on_progress)
+        wanted = order.receive
         pool = self._pool
         windows = self._world.windows
-        try:
-            export = self._find_export()
-        except KvferryError as error:
-            on_end(error)
-            return lambda: None
+        export = self._find_export()
         number = len(windows) + 1
         grant = Grant(number, 0, wanted.request, wanted.blocks, wanted.tokens, wanted.cached_tokens)
         window = windows[number] = export.windows[number] = _Window(export, grant, on_end)
-        on_open(Ticket(grant, pool.address, pool.endpoint, export.cache.layout, self._generation.store.fingerprint))
-        return lambda: window.revoke(CancelledByCallerError("its load failed or was aborted"))
+        ticket = Ticket(grant, pool.address, pool.endpoint, export.cache.layout, self._generation.store.fingerprint)
+        return ticket, lambda: window.revoke(CancelledByCallerError("its load failed or was aborted"))
 
     def start_push(self, order, on_end, run):
         if order.path is not DevicePath.RDMA:

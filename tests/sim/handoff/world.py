@@ -20,7 +20,7 @@ from kvferry.kvstore.daemon.handoff import callers, peers, ranks
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer import engine as transfer_engine
 from kvferry.transfer.exchange import rates, turns
-from kvferry.transfer.exchange.fills import FillTable
+from kvferry.transfer.exchange.fills import FillProgress
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Hello, PageState
 from kvferry.transfer.exchange.offers import OfferTable
@@ -414,9 +414,9 @@ class World:
     @contextmanager
     def _replace_edges(self):
         def observed(handle):
-            def call(table, event, now):
-                commands = handle(table, event, now)
-                self.observe(table, event, commands)
+            def call(table, event, *now):
+                commands = handle(table, event, *now)
+                self.observe(table, event, commands if isinstance(commands, list) else list(filter(None, [commands])))
                 return commands
 
             return call
@@ -458,7 +458,7 @@ class World:
                 (scheduler, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_OF_LINK),
                 (loads, "CONCURRENT_SECONDS", 2 * self.load_seconds),
                 (OfferTable, "handle", observed(OfferTable.handle)),
-                (FillTable, "handle", observed(FillTable.handle)),
+                (FillProgress, "handle", observed(FillProgress.handle)),
                 (speeds, "_MIN_TRIAL_BYTES", 1),
                 (speeds, "_SIZE_CLASSES", self.plan.size_classes or speeds._SIZE_CLASSES),
                 (paths, "Export", Export),

@@ -8,7 +8,7 @@ import pytest
 from kvferry.errors import PeerUnavailableError
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.driver import Exchange
-from tests.fakes.transfer_engine import LAYOUT, REPORT, TICKET, make_ticket
+from tests.fakes.transfer_engine import REPORT, TICKET, make_ticket
 
 
 class Sidecar:
@@ -18,7 +18,7 @@ class Sidecar:
         self.events = []
         self._plane = mock.Mock(record=lambda _: self.events.append("record"))
         rank = mock.Mock(send=self.events.extend, is_revoked=lambda _: False)
-        self.exchange = Exchange(TICKET.target, LAYOUT, 0, self._plane, rank)
+        self.exchange = Exchange(TICKET, 0, self._plane, rank)
         self.exchange.receive([m.Offer(1, "r", (1,), wants_reports=is_client), m.Pages(1, 0, 1, m.PageState.READY, (0,))])
         request = m.Send("r", local_rank=0 if is_client else None, num_blocks=1)
         self.exchange.submit(request, make_ticket("r"), self._reply)

@@ -9,12 +9,12 @@ import pytest
 
 from kvferry.common.memfd import create_memfd
 from kvferry.control import Receive
-from kvferry.errors import PeerUnavailableError
+from kvferry.errors import CancelledByCallerError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
 from kvferry.kvstore.daemon.handoff.plane import HandoffLog
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.channel import Channel
-from kvferry.transfer.exchange.fills import FillTable, GrantOpened
+from kvferry.transfer.exchange.fills import FillProgress
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.types import NodeAddress, Path
 from kvferry.workers.handoff.link import Outbox
@@ -69,14 +69,12 @@ async def test_message_delayed_for_batching_arrives_even_if_no_other_follows(has
 
 
 def test_receive_progress_is_reported_to_the_rank_at_intervals_and_stops_after_a_cancel():
-    table = FillTable()
     request = m.Send("r", block_tokens=4, segment_blocks=4)
-    table.handle(m.Fill(1, (("a:1", request),), Receive("r", 64, tuple(range(16)), 8, 30.0), reports_progress=True), 0.0)
-    table.handle(GrantOpened(1, None), 0.0)
-    reported = [each.end_token for end in range(12, 36, 4) for each in table.handle(m.Arrived(1, end), 0.0)]
-    assert reported == [16, 24, 32]
-    table.handle(m.Cancel(1), 0.0)
-    assert table.handle(m.Arrived(1, 60), 0.0) == []
+    fill = FillProgress(m.Fill(1, (("a:1", request),), Receive("r", 64, tuple(range(16)), 8, 30.0), reports_progress=True), 0.0)
+    updates = [fill.handle(m.Arrived(1, end)) for end in range(12, 36, 4)]
+    assert [update.end_token for update in updates if update] == [16, 24, 32]
+    fill.handle(CancelledByCallerError("the load was aborted"))
+    assert fill.handle(m.Arrived(1, 60)) is None
 
 
 def test_rank_batches_the_announcement_of_a_new_handoff_with_its_next_message_to_the_sidecar():

@@ -9,7 +9,6 @@ Each module uses only those above it:
 ``reporting``: The reports of transfers, and the peers for which GPUDirect has failed.
 ``book``: The open offers, from their announcement to their release.
 ``watches``: Serves requests for a prefill's progress.
-``pushes``, ``suppliers``: Start the next transfer of a request for KV. There is one supplier for each way of reading KV.
 ``deliveries``: Serves requests for KV, from one transfer to the next and to the confirmation.
 ``matching``: Admits requests, joins them with their offers, and passes them to what serves them.
 """

@@ -1,44 +1,29 @@
-"""Serves a decode rank's request for KV: one transfer after another, and then the confirmation."""
+"""Serves a decode rank's request for KV: steps 1 to 3 for each part of it, and then the confirmation."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
-from kvferry.errors import (
-    CancelledByCallerError,
-    InternalError,
-    KvferryError,
-    StaleGrantError,
-)
-from kvferry.handoff import HandoffReport, Ticket
+from kvferry.errors import CancelledByCallerError, ConfigError, InternalError, KvferryError, StaleGrantError
+from kvferry.handoff import Grant, HandoffReport, Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.direct import (
-    is_path_failure,
-)
+from kvferry.transfer.exchange.direct import is_path_failure, make_path_error
 from kvferry.transfer.exchange.messages import Answer, PageState
-from kvferry.transfer.exchange.reading import WHERE, make_abort_error
-from kvferry.transfer.exchange.sends import (
-    PushEnded,
-    SendState,
-)
+from kvferry.transfer.exchange.reading import WHERE, make_abort_error, make_length_error
+from kvferry.transfer.exchange.sends import PushEnded, SendEvent, SendState, StartPush
 from kvferry.transfer.exchange.serving.book import OfferBook
 from kvferry.transfer.exchange.serving.completion import count_blocks, find_share
-from kvferry.transfer.exchange.serving.pushes import Pushes
 from kvferry.transfer.exchange.serving.queue import SendQueue
-from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
+from kvferry.transfer.exchange.serving.records import Ahead, OfferRecord, Outbox, SendRecord
 from kvferry.transfer.exchange.serving.reporting import DeviceFailures, Reporter
 from kvferry.transfer.exchange.serving.requests import OpenRequests
 from kvferry.transfer.exchange.serving.staging import StagingJobs
-from kvferry.transfer.exchange.serving.suppliers import (
-    BlockSupplier,
-    GroupSupplier,
-    PieceSupplier,
-    ResidentSupplier,
-)
 from kvferry.transfer.exchange.serving.watches import allows_offset
-from kvferry.transfer.exchange.sources import remove_run
+from kvferry.transfer.exchange.sources import Source, choose_any_resident, choose_source, remove_run
 from kvferry.transfer.exchange.tally import Tally
 from kvferry.types import DevicePath
 
@@ -62,7 +47,7 @@ class Deliveries:
     ) -> None:
         self._layout = layout
         self._outbox = outbox
-        self._can_stage = max_staged > 0
+        self._max_staged = max_staged
         self._exposed = exposed
         self._book = book
         self._requests = requests
@@ -70,23 +55,11 @@ class Deliveries:
         self._staging = staging
         self._reporter = reporter
         self._device_failures = device_failures
-        pushes = Pushes(layout, outbox, requests)
-        size = layout.block_tokens
-        self._blocks = BlockSupplier(
-            block_tokens=size,
-            max_staged=max_staged,
-            book=book,
-            requests=requests,
-            staging=staging,
-            pushes=pushes,
-            device_failures=device_failures,
-        )
-        self._pieces = PieceSupplier(block_tokens=size, max_staged=max_staged, requests=requests, staging=staging, pushes=pushes)
-        self._resident = ResidentSupplier(block_tokens=size, book=book, pushes=pushes)
-        self._groups = GroupSupplier(exposed=exposed, book=book, pushes=pushes)
+
+    # --- 1. Wait for a turn ---
 
     def advance(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
-        """Confirm a request that has all its KV, or have its supplier start on the next part if it is its turn."""
+        """Confirm a request that has all its KV, or start on its next part if it is its turn."""
         if send.cursor >= ticket.grant.tokens:
             self._confirm(send, offer, ticket)
         elif self._queue.admit(send, offer, ticket, is_alone=len(self._requests.by_call) == 1):
@@ -100,16 +73,125 @@ class Deliveries:
             if send.state is SendState.MATCHED and send.offer and send.ticket:
                 self.advance(send, send.offer, send.ticket)
 
+    # --- 2. Choose the next part, and have it staged if necessary ---
+
     def _supply(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
+        """Start on the next part. If none is computed yet, this is called again when the rank reports progress."""
         request = send.request
         if request.view:
-            self._groups.advance(send, offer, ticket)
+            self._supply_group(send, offer, ticket)
         elif request.path is not DevicePath.STAGED:
-            self._resident.advance(send, offer, ticket)
+            self._supply_resident(send, offer, ticket)
         elif request.pieces:
-            self._pieces.advance(send, offer, ticket)
+            self._supply_pieces(send, offer, ticket)
         else:
-            self._blocks.advance(send, offer, ticket)
+            self._supply_blocks(send, offer, ticket)
+
+    def _supply_blocks(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
+        """Supplies whole blocks to the decode rank's host memory, in token order."""
+        if send.ahead is not None:
+            self._continue_with(send.ahead, send, offer, ticket)
+            return
+        try:
+            source = self._find_source(send, offer, ticket, send.cursor)
+        except ConfigError as error:
+            self._book.reject(send, offer, error)
+            return
+        if source is None or source.state is PageState.COMPUTING or source.end < ticket.grant.tokens:
+            self._book.watch_pages(offer)
+        if source is None:
+            return
+        send.end = source.end
+        send.source = source.state
+        if source.state is PageState.ON_DEMAND:
+            self._requests.apply(send, SendEvent.NEEDS_SLOTS)
+            send.job = self._staging.start(send, offer, source.runs)
+        else:
+            send.runs = source.runs
+            self._push_blocks(send, offer, ticket, offer.pages.get_blocks(source.runs))
+
+    def _continue_with(self, ahead: Ahead, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
+        send.ahead = None
+        send.source = PageState.ON_DEMAND
+        send.job = ahead.job
+        send.end = ahead.end
+        if ahead.slots is None:
+            self._requests.apply(send, SendEvent.NEEDS_SLOTS)
+        else:
+            self._push_blocks(send, offer, ticket, ahead.slots)
+
+    def _push_blocks(self, send: SendRecord, offer: OfferRecord, ticket: Ticket, blocks: list[int] | tuple[int, ...]) -> None:
+        # A GPUDirect send stages nothing ahead, because after a failure it is the current part that must be staged and resent.
+        if send.request.segment_blocks and send.end < ticket.grant.tokens and send.source is not PageState.ON_DEVICE:
+            self._stage_ahead(send, offer, ticket)
+        self._push(send, offer, ticket, blocks)
+
+    def _stage_ahead(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
+        """Have the rank copy the next part to host memory while the current part is sent, unless it is there already."""
+        # ConfigError means that the staging pool is too small for that part. It is raised again when the part has to be sent.
+        with suppress(ConfigError):
+            source = self._find_source(send, offer, ticket, send.end)
+            if source and source.state is PageState.ON_DEMAND:
+                send.ahead = Ahead(self._staging.start(send, offer, source.runs), source.end)
+
+    def _find_source(self, send: SendRecord, offer: OfferRecord, ticket: Ticket, cursor: int) -> Source | None:
+        request = send.request
+        ours = self._layout.block_tokens
+        max_staged = self._max_staged
+        # Stage at most one of the decode rank's segments at a time. Allow one extra block if the ranks' block sizes differ,
+        # because their boundaries need not line up.
+        if request.segment_blocks:
+            theirs = ticket.layout.block_tokens
+            max_staged = min(max_staged, -(-request.segment_blocks * theirs // ours) + (theirs != ours))
+        uses_device = self._device_failures.find_cause(ticket.target) is None
+        shift = request.first_block * ours
+        return choose_source(
+            offer.pages, send.reading, ticket, shift=shift, cursor=cursor, max_staged=max_staged, uses_device=uses_device
+        )
+
+    def _supply_pieces(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
+        """Supplies some heads of some layers, which the rank always packs into slots first."""
+        size = self._layout.block_tokens
+        end = send.request.end_block * size
+        is_computed = 0 < send.request.end_token <= offer.pages.end_token
+        if not (is_computed or offer.pages.is_promised or 0 < end <= offer.pages.count_promised(0, end)):
+            return
+        first = send.cursor // size
+        send.end = min(ticket.grant.tokens, (first + self._max_staged) * size)
+        send.source = PageState.ON_DEMAND
+        self._requests.apply(send, SendEvent.NEEDS_SLOTS)
+        send.job = self._staging.start(send, offer, [(first, -(-send.end // size))], is_computed=is_computed)
+
+    def _supply_resident(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
+        """Supplies whole blocks from GPU to GPU, in the order in which they are computed."""
+        resident = offer.pages.resident
+        request = send.request
+        if offer.pages.is_scattered:
+            self._book.fail_path(send, offer, make_path_error(request.path, "the sender's layers are in different blocks"))
+            return
+        send.unsent = send.unsent or [(send.cursor, ticket.grant.tokens)]
+        shift = request.first_block * self._layout.block_tokens
+        if resident and (found := choose_any_resident(resident, send.reading, ticket, shift, send.unsent)):
+            send.cursor, source = found
+            send.source = source.state
+            send.end = source.end
+            self._push(send, offer, ticket, resident.get_blocks(source.runs))
+
+    def _supply_group(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
+        """Supplies one KV cache group from GPU to GPU. A request for only some of its blocks gets the last ones."""
+        group = self._exposed[send.request.view].group
+        size = ticket.layout.block_tokens
+        num_wanted = len(ticket.grant.blocks)
+        if (found := offer.pages.list_resident(group)) is None:
+            return
+        computed, length = found
+        length = min(length, send.request.end_block or length)
+        if length < num_wanted:
+            self._book.reject(send, offer, make_length_error(group, length, num_wanted))
+        elif blocks := tuple(computed[length - num_wanted + send.cursor // size : length]):
+            send.source = PageState.ON_DEVICE
+            send.end = send.cursor + len(blocks) * size
+            self._push(send, offer, ticket, blocks)
 
     def take_staged(self, event: m.Staged) -> None:
         if (send := self._staging.take_finished(event.job)) is None:
@@ -117,8 +199,46 @@ class Deliveries:
         assert send.offer and send.ticket  # noqa: S101, PT018 - only a matched request for KV has a job
         if event.has_waited and send.state is SendState.STAGING:
             self._queue.note_wait_for_slots(send, send.offer, send.ticket)
-        supplier = self._pieces if send.request.pieces else self._blocks
-        supplier.take_staged(send, send.offer, send.ticket, event)
+        if send.request.pieces:
+            self._push(send, send.offer, send.ticket, event.slots)
+        elif send.ahead is not None and send.ahead.job == event.job:
+            send.ahead.slots = event.slots
+        else:
+            self._push_blocks(send, send.offer, send.ticket, event.slots)
+
+    # --- 3. Push the part ---
+
+    def _push(self, send: SendRecord, offer: OfferRecord, ticket: Ticket, blocks: list[int] | tuple[int, ...]) -> None:
+        """Start the transfer of the tokens from the request's ``cursor`` to its ``end``, which ``blocks`` hold."""
+        request = send.request
+        now = self._outbox.now
+        self._requests.apply(send, SendEvent.READABLE)
+        send.tally = offer.tallies.setdefault(ticket.target, Tally(now, request.trace, request.detail))
+        send.tally.begin(now)
+
+        is_direct = request.path is not DevicePath.STAGED
+        offer.is_direct = is_direct and offer.is_direct is not False
+        if is_direct:
+            send.push_deadline = now + request.transfer_seconds
+        if send.cursor != ticket.grant.cached_tokens or send.end != ticket.grant.tokens:
+            ticket = _narrow(ticket, send.cursor, send.end)
+        block_tokens = ticket.layout.block_tokens if request.view else self._layout.block_tokens
+        table: list[Any] = [0] * (send.cursor // block_tokens)  # The blocks before the part are not read.
+        table += blocks
+        push = StartPush(
+            call=send.call,
+            key=offer.terms.key,
+            ticket=ticket,
+            blocks=table,
+            num_layers=offer.num_layers if send.source is PageState.COMPUTING else self._layout.layers,
+            namespace=offer.terms.namespace,
+            seconds=send.deadline - now,
+            from_device=send.source is PageState.ON_DEVICE,
+            path=request.path,
+            view=request.view,
+            is_probe=offer.is_probe,
+        )
+        self._outbox.commands.append(push)
 
     def end_push(self, event: PushEnded) -> None:
         send = self._requests.by_call[event.call]
@@ -156,7 +276,7 @@ class Deliveries:
         return report
 
     def _note_delivered(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
-        if self._can_stage:
+        if self._max_staged:
             base = send.request.first_block * self._layout.block_tokens
             offer.pages.mark_served(send.reading.find_runs(base + send.cursor, base + send.end))
         if send.unsent is None:
@@ -189,6 +309,8 @@ class Deliveries:
         for first in offer.pages.take_drained(offer.terms.count_readers(send.request), in_use):
             self._outbox.notify_rank(offer, m.Drained(offer.terms.key, first))
 
+    # --- 4. Confirm ---
+
     def _confirm(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
         """Tell a decode rank that its KV has been delivered. The hand-off's last response may first wait for metadata."""
         request = send.request
@@ -211,3 +333,13 @@ class Deliveries:
         )
         self._requests.finish(send, answer)
         self._book.count_served(offer, share)
+
+
+def _narrow(ticket: Ticket, first: int, end: int) -> Ticket:
+    """Return a ticket for the tokens from ``first`` to ``end`` of a grant."""
+    whole = ticket.grant
+    blocks = whole.blocks[: -(-end // ticket.layout.block_tokens)]
+    grant = Grant(
+        whole.grant, whole.epoch, whole.request, blocks, tokens=end, cached_tokens=first, checksum_every=whole.checksum_every
+    )
+    return Ticket(grant, ticket.target, ticket.endpoint, ticket.layout, ticket.fingerprint)
