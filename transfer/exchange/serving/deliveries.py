@@ -88,7 +88,7 @@ class Deliveries:
             self._supply_blocks(send, offer, ticket)
 
     def _supply_blocks(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
-        """Supplies whole blocks to the decode rank's host memory, in token order."""
+        """Supply whole blocks to the decode rank's host memory, in token order."""
         if send.ahead is not None:
             self._continue_with(send.ahead, send, offer, ticket)
             return
@@ -150,7 +150,7 @@ class Deliveries:
         )
 
     def _supply_pieces(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
-        """Supplies some heads of some layers, which the rank always packs into slots first."""
+        """Supply some heads of some layers, which the rank always packs into slots first."""
         size = self._layout.block_tokens
         end = send.request.end_block * size
         is_computed = 0 < send.request.end_token <= offer.pages.end_token
@@ -163,7 +163,7 @@ class Deliveries:
         send.job = self._staging.start(send, offer, [(first, -(-send.end // size))], is_computed=is_computed)
 
     def _supply_resident(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
-        """Supplies whole blocks from GPU to GPU, in the order in which they are computed."""
+        """Supply whole blocks from GPU to GPU, in the order in which they are computed."""
         resident = offer.pages.resident
         request = send.request
         if offer.pages.is_scattered:
@@ -178,7 +178,7 @@ class Deliveries:
             self._push(send, offer, ticket, resident.get_blocks(source.runs))
 
     def _supply_group(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
-        """Supplies one KV cache group from GPU to GPU. A request for only some of its blocks gets the last ones."""
+        """Supply one KV cache group from GPU to GPU. A request for only some of its blocks gets the last ones."""
         group = self._exposed[send.request.view].group
         size = ticket.layout.block_tokens
         num_wanted = len(ticket.grant.blocks)
