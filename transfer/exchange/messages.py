@@ -305,7 +305,7 @@ class Hello(Message, frozen=True, tag=10):
 
 
 class Offer(Message, frozen=True, tag=11):
-    """Tells the sidecar that a prompt's prefill has started on this rank, so that decode ranks may request its KV.
+    """Tells the sidecar that this rank is computing a prompt or has computed it, so that decode ranks may request its KV.
 
     Attributes:
         key: The ID by which later messages on this connection refer to the offer.

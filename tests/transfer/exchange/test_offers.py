@@ -45,6 +45,16 @@ def test_lost_receiver_ends_only_the_offer_that_it_has_asked_for():
     assert "the receiver of prompt" in str(released.error)
 
 
+def test_watch_does_not_wait_for_blocks_that_its_receiver_has_cached():
+    table = OfferTable(TICKET.target, LAYOUT, 0)
+    table.handle(m.Offer(1, "prompt", (2, 2)), 0)
+    table.handle(Requested(1, m.Watch("prompt", num_blocks=4, num_cached=2, num_missing=(1, 1))), 0)
+    [first] = table.handle(m.Pages(1, 1, 1, m.PageState.DOWNLOADING), 0)
+    assert first.answer.promised == (1, 0)
+    [last] = table.handle(m.Pages(1, 3, 1, m.PageState.DOWNLOADING), 0)
+    assert (last.answer.promised, last.answer.error) == (None, None)
+
+
 @pytest.mark.parametrize("last", [m.Send("prompt"), m.Send("prompt", number=1, num_segments=2, reader=1), m.Finish("prompt")])
 def test_receiver_that_has_sent_its_last_request_may_leave_before_the_other_readers(last):
     unfinished = Unfinished()

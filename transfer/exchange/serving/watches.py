@@ -24,7 +24,9 @@ class Watches:
         request = send.request
         size = request.block_tokens or self._size
         promised = tuple([offer.pages.count_promised(*run) // size for run in send.reading.missing])
-        is_complete = offer.pages.is_promised or 0 < request.end_block <= sum(promised)
+        # The rank may announce cached blocks last. The others can then end the hand-off first, which would fail an open watch.
+        num_wanted = request.end_block or request.num_blocks - request.num_cached
+        is_complete = offer.pages.is_promised or 0 < num_wanted <= sum(promised)
         # A decode rank with a different KV sharding (num_blocks == 0) tracks progress in tokens instead of blocks, so send it the
         # number of computed tokens. Do so even if the prefill has ended, because the final response omits that number.
         if not request.num_blocks and offer.pages.end_token > sum(send.promised):

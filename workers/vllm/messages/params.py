@@ -4,7 +4,7 @@ Pure (no I/O).
 
 The fields follow NixlConnector's, so routers built for it work unchanged. To send the decode request while the prefill still runs
 (concurrent dispatch), a router puts its own ``transfer_id`` into both requests. A router that names a transfer only to be able to
-release it also sets ``is_sequential``.
+release it also sets ``is_sequential``, and must use a new name for each attempt.
 """
 
 from __future__ import annotations
