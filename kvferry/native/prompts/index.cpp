@@ -117,6 +117,7 @@ Match PromptIndex::add(const Prompt& prompt, uint64_t tenant, uint64_t variant, 
         const uint64_t* sender = find_number(chain_[end - 1] ^ variant);
         if (sender && *sender != tenant) match.foreign_bytes = prompt.measure(0, end);
     }
+    remember_within_parts(journal_, match.visit);  // Only now, so that one message cannot match another of the same prompt.
     remember(&journal_[kFirstHash], tenant, match.visit, num_fresh, has_variants);
     return match;
 }
@@ -129,10 +130,7 @@ std::optional<Visit> PromptIndex::replay(const std::vector<uint64_t>& journal) {
     chain_.clear();
     for (size_t index = 0; index < num_parts; ++index) chain_.push_back(combine(index ? chain_.back() : 0, hashes[index]));
     const Visit visit = add_visit({0, journal[kVariant], journal[kInstance], num_parts, journal[kNumBytes], hashes[num_parts - 1]});
-    for (size_t at = kFirstHash + num_parts; at + 1 < journal.size(); at += 2) {
-        const uint64_t key = journal[at];
-        key == to_visit_key(key) ? set_visit(key, visit) : set_number(key, journal[at + 1]);
-    }
+    remember_within_parts(journal, visit);
     remember(hashes, journal[kTenant], visit, 0, note_variant(journal[kTenant], visit.variant));
     return visit;
 }
@@ -143,6 +141,13 @@ bool PromptIndex::note_variant(uint64_t tenant, uint64_t variant) {
     const bool has_variants = usual && *usual != variant;
     set_number(tenant, has_variants ? kSeveralVariants : variant);
     return has_variants;
+}
+
+void PromptIndex::remember_within_parts(const std::vector<uint64_t>& journal, const Visit& visit) {
+    for (size_t at = kFirstHash + journal[kNumParts]; at + 1 < journal.size(); at += 2) {
+        const uint64_t key = journal[at];
+        key == to_visit_key(key) ? set_visit(key, visit) : set_number(key, journal[at + 1]);
+    }
 }
 
 // Remembers the prefixes in `chain_` and their parts' hashes, of which the first `num_fresh` need no renewal.
@@ -160,7 +165,7 @@ void PromptIndex::remember(const uint64_t* hashes, uint64_t tenant, const Visit&
     }
 }
 
-// Looks for known content from the first unknown part on, and remembers the hashes within the first few long parts.
+// Looks for known content from the first unknown part on, and journals the hashes within the first few long parts.
 void PromptIndex::find_change(const Prompt& prompt, uint64_t tenant, Match& match) {
     const std::vector<Part>& parts = prompt.parts;
     const uint64_t depth = match.num_parts, whole_bytes = match.num_bytes;
@@ -188,7 +193,7 @@ void PromptIndex::find_change(const Prompt& prompt, uint64_t tenant, Match& matc
     match.num_bytes -= tools;
 }
 
-// Remembers a part's prefixes, each an eighth longer than the last. If it is the first unknown part, this extends the match to
+// Journals a part's prefixes, each an eighth longer than the last. If it is the first unknown part, this extends the match to
 // the longest one that was known, and returns its length.
 size_t PromptIndex::add_prefixes(const Prompt& prompt, size_t index, uint64_t tenant, Match& match) {
     const Part& part = prompt.parts[index];
@@ -204,7 +209,6 @@ size_t PromptIndex::add_prefixes(const Prompt& prompt, size_t index, uint64_t te
     for (auto [key, end] : prefixes) {
         const Visit* visit = is_shared ? find_visit(key) : nullptr;
         if ((is_shared = visit)) match.base = *visit, length = end;
-        set_visit(key, match.visit);
         journal_.insert(journal_.end(), {to_visit_key(key), 0});
     }
     if (!length) return 0;
@@ -214,7 +218,7 @@ size_t PromptIndex::add_prefixes(const Prompt& prompt, size_t index, uint64_t te
     return length;
 }
 
-// Remembers a few long excerpts of a part, whose distance from its end survives earlier edits. Returns whether one behind the
+// Journals a few long excerpts of a part, whose distance from its end survives earlier edits. Returns whether one behind the
 // first `num_shared` bytes was known. In a message, those bytes and the ones from the excerpt on must make up a third, because
 // many new messages have a fixed ending. Tools are also known by their size, which stays the same if only their order changes.
 bool PromptIndex::add_excerpts(std::string_view text, size_t index, uint64_t tenant, size_t num_shared) {
@@ -222,7 +226,6 @@ bool PromptIndex::add_excerpts(std::string_view text, size_t index, uint64_t ten
     auto add_key = [&](uint64_t key, size_t start) {
         const bool is_mostly_new = index >= kFirstMessage && num_shared + text.size() - start < text.size() / 3;
         is_known |= start >= num_shared && !is_mostly_new && find_number(key);
-        set_number(key, index);
         journal_.insert(journal_.end(), {to_number_key(key), index});
     };
     size_t length = 1;

@@ -82,6 +82,7 @@ private:
     size_t count_known_parts(uint64_t tenant) const;
     bool note_variant(uint64_t tenant, uint64_t variant);
     void remember(const uint64_t* hashes, uint64_t tenant, const Visit& visit, size_t num_fresh, bool has_variants);
+    void remember_within_parts(const std::vector<uint64_t>& journal, const Visit& visit);
     void find_change(const Prompt& prompt, uint64_t tenant, Match& match);
     size_t add_prefixes(const Prompt& prompt, size_t index, uint64_t tenant, Match& match);
     bool add_excerpts(std::string_view text, size_t index, uint64_t tenant, size_t num_shared);

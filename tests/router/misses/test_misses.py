@@ -60,6 +60,13 @@ def test_miss_of_a_system_prompt_shorter_than_a_block_is_attributed_to_block_siz
     assert instance.send(chat(write(240), write(100, 2)), 350, 0) == (Cause.BELOW_BLOCK, "blocks of 784 tokens")
 
 
+@pytest.mark.parametrize("system", ["", write(50)])
+def test_first_prompt_with_two_similar_messages_is_new_content(system):
+    body = chat(system, f"One: {write(100)}", "No", f"Two: {write(100)}")
+    misses = Instance().dispatch(body)(260, 0, None)
+    assert [(each.cause, each.num_tokens) for each in misses] == [(Cause.NEW_CONTENT, 260)]
+
+
 def test_missed_partial_block_is_not_blamed_on_eviction_if_the_instance_reports_no_block_size():
     instance = Instance()
     instance.monitor = create_monitor("a", 0, 0)
