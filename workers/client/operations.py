@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from kvferry.common.priority import go_first
-from kvferry.common.values import parse_enum, parse_name, parse_size
+from kvferry.common.values import E, parse_enum, parse_name, parse_size
 from kvferry.common.waiting import shield
 from kvferry.control import OpenRank
 from kvferry.errors import InvalidRequestError
@@ -75,7 +75,7 @@ class Engine:
     """
 
     kind: str = "client"
-    role: Role = Role.BOTH
+    role: Role | str = Role.BOTH
     model: str = ""
     model_dir: str = ""
     context: int = 0
@@ -276,7 +276,8 @@ class BaseClient:
     def _register(
         self, cache: KV, staging_bytes: int | str, device_path: DevicePath | str, engine: Engine, timeout: float | None
     ) -> Job[PagedCache]:
-        path = _parse_device_path(device_path)
+        path = _parse_member(device_path, DevicePath, "device_path")
+        role = _parse_member(engine.role, Role, "role")
         spec = self.spec
         tensors = _view_cache(self.spec, cache)
         if isinstance(tensors, GroupedCache):
@@ -290,9 +291,7 @@ class BaseClient:
             fingerprint = spec.fingerprint
             groups = None
         layout = choose_pool_layout(layout, _count_slots(layout, staging_bytes, tensors.num_blocks))
-        worker = WorkerInfo(
-            engine.role, "", engine.model or fingerprint.model, engine.model_dir, engine.context, layout, fingerprint
-        )
+        worker = WorkerInfo(role, "", engine.model or fingerprint.model, engine.model_dir, engine.context, layout, fingerprint)
         worker = replace(worker, kv_settings=engine.kv_settings, target_format=engine.target_format)
         worker = describe_gpu(worker, pages[0], path)
         # The sidecar refuses two clients with the same TP and DP ranks, but several replicas of a model on one host have the same
@@ -468,11 +467,11 @@ def _parse_version(version: object) -> str:
         raise InvalidRequestError(f"invalid weight version {version!r}", why=str(error), field="version") from None
 
 
-def _parse_device_path(path: DevicePath | str) -> DevicePath:
+def _parse_member(value: E | str, kind: type[E], field: str) -> E:
     try:
-        return path if isinstance(path, DevicePath) else parse_enum(str(path), DevicePath)
+        return value if isinstance(value, kind) else parse_enum(str(value), kind)
     except ValueError as error:
-        raise InvalidRequestError(f"invalid device_path {path!r}", why=str(error), field="device_path") from None
+        raise InvalidRequestError(f"invalid {field} {value!r}", why=str(error), field=field) from None
 
 
 def _view_cache(spec: KVSpec, cache: KV) -> KVTensors | GroupedCache:

@@ -7,6 +7,8 @@ import torch
 import kvferry
 from kvferry import errors
 from kvferry.proto.codec import api
+from kvferry.types import Role
+from kvferry.workers.client import Engine
 from kvferry.workers.client.handoff import transfer
 from tests.fakes.device import EmulatedDevice
 from tests.workers.client.handoff.slots import assert_slots_returned
@@ -106,6 +108,14 @@ def test_abort_ends_the_handoff_for_sender_and_receiver(pair, target, side, is_s
     sender.send("next", 24).write(range(24))
     receiver.receive("next", range(24), sender.address).result()
     assert np.array_equal(target, SOURCE)
+
+
+def test_role_of_an_engine_may_be_a_string(connect):
+    client = connect()
+    with pytest.raises(errors.InvalidRequestError, match="invalid role 'prefil'"):
+        client.register(SOURCE, engine=Engine(role="prefil"))
+    cache = client.register(SOURCE, engine=Engine(role="prefill"))
+    assert cache._session.worker.role is Role.PREFILL
 
 
 def test_handoff_still_succeeds_after_calls_with_invalid_metadata_or_sender_addresses(pair):
