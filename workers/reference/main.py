@@ -93,6 +93,7 @@ async def serve(config: WorkerConfig, model: Model, model_dir: Path) -> AsyncIte
 
         store = PrefixStore(model, config.block_tokens, config.socket_dir)
         stack.push_async_callback(store.shut_down)
+        log.info("waiting for a sidecar with --socket-dir %s", config.socket_dir)
         num_blocks = await _size_cache(store)
         context = min(model.context, config.context or model.context, num_blocks * PAGE_TOKENS)
         scheduler = Scheduler(num_blocks, config.max_sequences, config.chunk_tokens)
@@ -105,6 +106,7 @@ async def serve(config: WorkerConfig, model: Model, model_dir: Path) -> AsyncIte
             str(model_dir),
             context,
             count_requests=lambda: scheduler.num_admitted + len(scheduler.waiting),
+            kv_settings=(f"--dtype={config.dtype}",),
             url=url,
         )
         # The router ends a request that waits too long, by closing its connections.
