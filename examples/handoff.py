@@ -1,4 +1,4 @@
-"""Hand three blocks from a prefill process to a decode process, layer by layer."""
+"""Hand three blocks from a prefill process to a decode process."""
 
 import multiprocessing
 
@@ -28,7 +28,7 @@ def prefill() -> None:
         handoff = cache.send("request-1", len(blocks))
         for layer in range(SPEC.layers):
             kv[layer, :, blocks] = layer + 1  # The model computes a layer here.
-            handoff.write(blocks, layer)  # It is sent while the next one is computed.
+            handoff.write(blocks, layer)  # A block is sent once all its layers are written.
         handoff.result()
         peer.join()
 
