@@ -5,7 +5,6 @@ They record when single keys were written or deleted, and when data was erased i
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -206,8 +205,7 @@ class RecentChanges:
             data = bytearray(os.pread(self._fd, nbytes, offset).ljust(nbytes, b"\0"))
             for start, record in zip(range(0, nbytes, 2 * RECORD_BYTES), records, strict=True):
                 data[start : start + RECORD_BYTES] = record
-        if os.pwrite(self._fd, data, offset) < nbytes:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        _write_all(self._fd, data, offset)
 
     def close(self) -> None:
         if self._fd is not None:
@@ -280,12 +278,17 @@ def write_file(path: Path, pieces: Sequence[bytes], offset: int, on_progress: Ca
                 os.fdatasync(fd)
                 synced = offset
                 on_progress()
-            left = memoryview(piece)
-            while left:
-                num_written = os.pwrite(fd, left, offset)
-                offset += num_written
-                left = left[num_written:]
+            _write_all(fd, piece, offset)
+            offset += len(piece)
         os.fdatasync(fd)
+
+
+def _write_all(fd: int, data: bytes | bytearray, offset: int) -> None:
+    left = memoryview(data)
+    while left:
+        num_written = os.pwrite(fd, left, offset)
+        offset += num_written
+        left = left[num_written:]
 
 
 def replace_file(path: Path, pieces: Sequence[bytes], on_progress: Callable[[], None]) -> None:
