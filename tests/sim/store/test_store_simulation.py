@@ -30,6 +30,8 @@ REGRESSION_SEEDS = {
     384104543: "a delete that found the old value in use keeps hiding the key after a new put",
     804014247: "a slightly smaller disk tier removes an inactive format to keep the active one's empty slots",
     731432801: "a value that was replaced with another block size returns once the log has forgotten that put",
+    967012666: "a short write to the log counts as a full file system",
+    967013608: "the oracle takes reads of the new value for reads that starve its put",
 }
 
 

@@ -205,6 +205,7 @@ class World(Run):
         num_hits = 0
         now = asyncio.get_running_loop().time
         deadline = 0.0
+        num_old = len(value.versions)
 
         async def read(tenant, _):
             nonlocal num_hits, deadline
@@ -213,7 +214,9 @@ class World(Run):
                 if not num_hits:  # Until a read hits, the put waits for something else, such as a disk tier that is opening.
                     deadline = now() + _MAX_IOS_PER_PUT * self.plan.io_seconds
                 num_hits += is_hit
-                if num_hits >= _MAX_OVERTAKING_READS and not is_done and now() > deadline:
+                # Once reads get the new value, the put only waits for the other sidecars.
+                is_replaced = is_done or any(each.visible_at < math.inf for each in value.versions[num_old:])
+                if num_hits >= _MAX_OVERTAKING_READS and not is_replaced and now() > deadline:
                     self.violate(f"starved put: {num_hits} reads have overtaken the replacement of {value}")
                 if not is_hit:
                     await asyncio.sleep(2 * self.plan.io_seconds)
