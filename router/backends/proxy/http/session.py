@@ -230,6 +230,8 @@ class _Server:
             credentials = get_credentials() if self._is_member else None
             context = credentials.get().client if credentials else create_tls_context()
             try:
+                if plain.is_closing():  # uvloop would log an exception, and wait for the handshake's timeout.
+                    raise ConnectionResetError("the server disconnected")
                 secure = await self.loop.start_tls(plain, connection, context, server_hostname=name)
                 if secure is None:  # asyncio's own loop returns this if the connection has closed since the handshake.
                     raise ConnectionResetError("the server disconnected")

@@ -259,6 +259,23 @@ async def test_failed_tls_connections_leave_no_unclosed_transport(session, recwa
     assert not [each for each in recwarn if "_SSLProtocolTransport" in str(each.message)]
 
 
+async def test_connection_that_closes_before_its_tls_handshake_fails_at_once(session, monkeypatch, caplog):
+    loop = asyncio.get_running_loop()
+    connect = loop.create_connection
+
+    async def connect_and_lose(*arguments):
+        transport, protocol = await connect(*arguments)
+        transport.abort()
+        await asyncio.sleep(0)
+        return transport, protocol
+
+    monkeypatch.setattr(loop, "create_connection", connect_and_lose)
+    async with Script() as server:
+        with pytest.raises(PeerUnavailableError, match="the server disconnected"):
+            await fetch(session, server.url.replace("http:", "https:"))
+    assert not [each for each in caplog.records if each.exc_info]
+
+
 async def test_http_client_tests_run_on_uvloop_as_the_router_does():
     assert isinstance(asyncio.get_running_loop(), uvloop.Loop)
 
