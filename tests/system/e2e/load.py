@@ -58,7 +58,8 @@ class Load:
 class Tally:
     """How requests ended, what should not have happened, and by how much the slowest missed its deadline (if above 0).
 
-    ``router_killed`` and ``vllm_killed`` are the monotonic times of the last such kill, which excuses some errors.
+    ``router_killed`` and ``vllm_killed`` are the monotonic times of the last such kill, which excuses some errors. ``has_faults``
+    says that engines are killed at random.
     """
 
     ends: Counter[str] = field(default_factory=Counter)
@@ -66,6 +67,7 @@ class Tally:
     lateness: float = float("-inf")
     router_killed: float = float("-inf")
     vllm_killed: float = float("-inf")
+    has_faults: bool = False
 
     def check(self, condition: bool, what: str) -> None:
         if not condition:
@@ -144,6 +146,10 @@ async def _ask(http: httpx.AsyncClient, model: str, rng: random.Random, asks: li
     if "EngineCore encountered an issue" in response.text:
         tally.ends["engine killed"] += 1
         tally.check(begun < tally.vllm_killed + _VLLM_EXIT_SECONDS, f"an engine crashed: {response.text[-300:]}")
+        return False
+    # A router cannot tell a request that has crashed two engines from one that happened to be there when they were killed.
+    if tally.has_faults and "may have crashed two engines" in response.text:
+        tally.ends["suspected"] += 1
         return False
     if response.status_code != 200:
         tally.ends[str(response.status_code)] += 1

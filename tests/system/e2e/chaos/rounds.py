@@ -98,7 +98,7 @@ def play(round_: Round, folder: Path) -> Result:
     before = set(_SHM.iterdir())
     model = tiny_llama(folder / "model", seed=rng.randrange(1000), head_dim=32 if round_.vllm_python else 16)
     load = Load(make_asks(model, rng, 60), CLIENTS, DEADLINE, round_.seed)
-    result = Result()
+    result = Result(tally=Tally(has_faults=True))
     options = {}
     settings = ["--prefill=2", "--decode=2", f"--path={round_.path}", f"--request-timeout={DEADLINE}"]
     if round_.vllm_python:
