@@ -55,6 +55,11 @@ def test_invariants_hold_under_random_faults(shard: int, run_seed: int, pytestco
     assert not broken, "\n".join(f"{result.violations[0]}\n{replay_line(result.plan)}" for result in smaller)
 
 
+def test_prefill_that_is_sent_again_after_a_reset_is_not_the_clients_error():
+    faults = parse("delay=0.1 lose=0.02 resets=3 skew=0.01")
+    assert not run(replace(plan_of(117084902), requests=13, faults=faults)).violations
+
+
 def _plan_sharing(seed: int, *, num_prefills: int, num_requests: int) -> Plan:
     """Return a seed's faults for nodes on separate machines that can use each other's blocks. Requests ignore where those are."""
     roles = [*[Role.PREFILL] * num_prefills, Role.DECODE]

@@ -7,8 +7,8 @@ does the prefill instance allocate any. So a full cache never waits for another 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
 
 import msgspec
 
@@ -38,12 +38,13 @@ class Instance:
         self.num_prompt_tokens = 0
         self.num_cached_tokens = 0
         self._store = store
+        self._running: set[tuple[str, str]] = set()
 
     async def prefill(self, job: Job, order: Order) -> None:
         """Compute the job's KV, and send each block to the decode instance as soon as it is full."""
         sequence = Sequence([*job.prompt, *order.output])
         await self.cache.expect(order.attempt)
-        async with self.engine.allocate(sequence):
+        async with self._claim("prefill", order), self.engine.allocate(sequence):
             outgoing = self.cache.send(order.attempt, len(sequence.blocks), namespace=job.namespace)
             try:
                 await self._load(job, order, sequence)
@@ -71,7 +72,7 @@ class Instance:
         """
         sequence = Sequence([*job.prompt, *(order.output if order else ())], sampling)
         last = None  # It waits for the store, so that a client's next request cannot overtake its own prefix.
-        async with self.engine.allocate(sequence):
+        async with self._claim("decode", order), self.engine.allocate(sequence):
             if order and order.source:
                 await self._receive(job, order, sequence)
             elif order:
@@ -89,6 +90,21 @@ class Instance:
                 await self._store.save(self.engine.kv, sequence, job.namespace, order.attempt)
         if last is not None:
             yield last
+
+    @asynccontextmanager
+    async def _claim(self, phase: str, order: Order | None) -> AsyncIterator[None]:
+        """Make the router start a new attempt if it has sent this one again, after a reset that has not arrived here."""
+        if order is None:
+            yield
+            return
+        key = phase, order.attempt
+        if key in self._running:
+            raise PeerUnavailableError(f"the {phase} of {order.attempt} is already running", where=Where(Stage.HANDOFF))
+        self._running.add(key)
+        try:
+            yield
+        finally:
+            self._running.remove(key)
 
     async def _load(self, job: Job, order: Order, sequence: Sequence) -> None:
         sequence.num_computed = await self._store.load(self.engine.kv, sequence, job.namespace, order.attempt)
